@@ -126,7 +126,7 @@ def score_rollouts(
         scored its first sequence.
     """
     rank_scores: dict[str, dict[Entry, Tensor]] = {}
-    rank_masks: dict[Entry, SamplingMask] = {}
+    rank_masks: list[dict[Entry, SamplingMask]] = []
     scored = list[int]()
     if finds_masks:
         rollouts.mask_ids = [None] * len(rollouts)
@@ -143,7 +143,7 @@ def score_rollouts(
             )
         if finds_masks and microbatch.sampling_mask is not None:
             masks = microbatch.sampling_mask.rows([len(row.response_ids) for row in rows])
-            rank_masks.update(zip(batch, masks, strict=True))
+            rank_masks.append(dict(zip(batch, masks, strict=True)))
         begun = [rollout_of(x) for x in batch if not (isinstance(x, Piece) and x.span.context)]
         scored += begun
         on_progress(len(begun))
@@ -152,7 +152,7 @@ def score_rollouts(
         entries = (item for packed in by_rank if name in packed for item in packed[name].items())
         write_scores(rollouts, name, entries)
     if finds_masks:
-        write_masks(rollouts, gather_masks(rank_masks))
+        write_masks(rollouts, gather_masks(rank_masks, num_rounds=max(map(len, batches))))
     return scored
 
 
@@ -192,14 +192,22 @@ def write_scores(rollouts: Rollouts, name: str, scores: Iterable[tuple[Entry, Te
             all_scores[entry] = values
 
 
-def gather_masks(masks: Mapping[Entry, SamplingMask]) -> dict[Entry, SamplingMask]:
-    """Returns the sampling masks of all ranks, given those of this rank."""
-    ids = PackedScores.of({entry: mask.ids for entry, mask in masks.items()})
-    counts = PackedScores.of({entry: mask.counts for entry, mask in masks.items()})
-    gathered: dict[Entry, SamplingMask] = {}
-    for rank_ids, rank_counts in all_gather((ids, counts)):
-        counts_of = dict(rank_counts.items())
-        gathered |= {entry: SamplingMask(x, counts_of[entry]) for entry, x in rank_ids.items()}
+def gather_masks(
+    microbatch_masks: list[dict[Entry, SamplingMask]], num_rounds: int
+) -> dict[Entry, SamplingMask]:
+    """Returns the sampling masks of all ranks, and empties the list with those of this rank.
+
+    The ranks exchange one microbatch per round. An exchange makes several copies, and the masks of
+    a step can take gigabytes.
+    """
+    gathered = {}
+    for _ in range(num_rounds):
+        masks = microbatch_masks.pop() if microbatch_masks else {}
+        ids = PackedScores.of({entry: mask.ids for entry, mask in masks.items()})
+        counts = PackedScores.of({entry: mask.counts for entry, mask in masks.items()})
+        for rank_ids, rank_counts in all_gather((ids, counts)):
+            counts_of = dict(rank_counts.items())
+            gathered |= {entry: SamplingMask(x, counts_of[entry]) for entry, x in rank_ids.items()}
     return gathered
 
 

@@ -139,7 +139,8 @@ def forecast_memory(inputs: MemoryInputs) -> Forecast:
         offloaded=step_generation_seconds(offloaded, inputs.gpu),
         moving=offloading_seconds(offloaded),
     )
-    taken = inputs.queued + inputs.routes + formulas.host_average(inputs.shape, inputs.setting)
+    responses = inputs.queued + inputs.routes + inputs.masks
+    taken = responses + formulas.host_average(inputs.shape, inputs.setting)
     offloads = times.is_clear_gain and offloaded.offloaded + taken <= inputs.spare_host
     return (offloaded if offloads else resident)._replace(offload_times=times)
 

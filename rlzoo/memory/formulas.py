@@ -141,6 +141,7 @@ class Setting(NamedTuple):
     average: bool = False
     # Whether the loss compares the whole next-token distributions of policy and teacher.
     distributions: bool = False
+    mask_size: int = 0  # see `Generation`
     nodes: int = 1  # number of machines that the ranks are on
     is_mixed: bool = False  # whether the precision is `bf16-mixed`
     # The elements of DeepSpeed's buffer for gradients. None means its default, `BUCKET`.
@@ -263,6 +264,19 @@ def head(shape: Shape, setting: Setting, layers: Activations, tokens: int) -> fl
     return TILES * TILE[setting.device] + hidden + gradient + excess
 
 
+def restricted_head(shape: Shape, setting: Setting, tokens: int) -> float:
+    """Returns an upper bound on the extra bytes for log-probs under top-p or top-k.
+
+    They hold a copy of the head's rows that occur in a sampling mask, and the float32 sum of its
+    gradients. Under autocast, the copy and each gradient also exist in half precision.
+    """
+    elements = min(shape.vocabulary, tokens * setting.mask_size) * shape.width
+    weight = 2 if setting.compute_dtype == "half" else setting.bytes_per_weight
+    cast = 2 if setting.compute_dtype == "autocast" else 0
+    gradient = 0 if setting.adapters is not None else 4 + cast
+    return elements * (weight + cast + gradient)
+
+
 def divergence(shape: Shape, setting: Setting, tokens: int) -> float:
     """Returns the extra bytes needed to compute a divergence between policy and teacher.
 
@@ -320,6 +334,8 @@ def training(shape: Shape, setting: Setting, layers: Activations, tokens: int) -
     parts["exchange"] = setting.models * exchange(shape, setting)
     parts["activations"] = tokens * (layers.peak + (setting.models - 1) * layers.stored)
     parts["logits"] = head(shape, setting, layers, tokens)
+    if setting.mask_size:
+        parts["logits"] += restricted_head(shape, setting, tokens)
     if setting.distributions:
         parts["logits"] += divergence(shape, setting, tokens)
     per_parameter = setting.moments + (4 if setting.sharding.startswith("zero") else 0)

@@ -27,8 +27,8 @@ class HostMemory(NamedTuple):
     checkpoint: float  # the copies that a checkpoint is written from
     best_weights: float  # the unsharded weights that rank 0 collects
     weight_sync: float  # the weights that rank 0 collects for servers
-    # An upper bound on what stays in host memory throughout: routes, queued responses, an averaged
-    # teacher, the servers' weight file and the states that ZeRO offloads.
+    # An upper bound on what stays in host memory throughout: routes, sampling masks, queued
+    # responses, an averaged teacher, the servers' weight file and the states that ZeRO offloads.
     persistent: float
     is_fsdp: bool
 
@@ -63,7 +63,7 @@ def host_memory(forecast: Forecast) -> HostMemory:
         if inputs.saves.best_weights:
             best_weights = formulas.saved_weights(shape, setting, copies_ties=False)
     devices = setting.ranks // setting.nodes
-    responses = devices * (inputs.routes + inputs.queued)
+    responses = devices * (inputs.routes + inputs.masks + inputs.queued)
     return HostMemory(
         offloaded=devices * forecast.offloaded,
         checkpoint=checkpoint,
@@ -160,6 +160,7 @@ def describe_peak(forecast: Forecast) -> str:
     inputs = forecast.inputs
     persistent = {
         "routes (algo.routing_replay)": inputs.routes,
+        "sampling masks (top_p, top_k)": inputs.masks,
         "queued responses (max_staleness)": inputs.queued,
         "the averaged teacher": formulas.host_average(inputs.shape, inputs.setting),
         "the servers' weight file (engine.folder)": inputs.server_sync.kept,

@@ -27,6 +27,7 @@ from rlzoo.memory.offload import (
     offload_obstacle,
 )
 from rlzoo.memory.routes import route_bytes
+from rlzoo.memory.sampling_masks import mask_bytes
 from rlzoo.memory.server_sync import ServerSync, server_sync
 from rlzoo.memory.speed import PROMPT_LENGTH, RESPONSE_LENGTH, GenerationWork, segment_length
 from rlzoo.memory.workload import Generation, Hardware, Saves, Trainee, Workload
@@ -184,6 +185,7 @@ class MemoryInputs(NamedTuple):
     # most this many bytes per rank.
     queued: float = 0
     routes: float = 0  # the most bytes of host memory per rank for `algo.routing_replay`
+    masks: float = 0  # the bytes of host memory per rank for the sampling masks of top-p and top-k
     is_integrated: bool = False  # see `Hardware`
     # The length in tokens of the longest validation sequence (prompt plus response).
     longest_validated: int = 0
@@ -271,6 +273,9 @@ def memory_inputs(
     if algo.routing_replay:
         sizes = (shape.layers, workload.generation, longest, setting.ranks)
         inputs = inputs._replace(routes=route_bytes(model.config, *sizes))
+    if workload.generation.mask_size:
+        masks = mask_bytes(workload.generation, workload.max_response_tokens, setting.ranks)
+        inputs = inputs._replace(masks=masks)
     return with_generation(inputs, workload.generation, workload, vllm, size)
 
 
@@ -417,6 +422,7 @@ def training_setting(workload: Workload, model: PreTrainedModel) -> Setting:
         reference=needs_reference_model(algo),
         average=algo.traits.average_rate is not None,
         distributions=algo.traits.compares_distributions,
+        mask_size=workload.generation.mask_size if workload.generation else 0,
         offload=hardware.offload,
         fused=is_always_fused or bool(optimizer_arguments(algo).get("fused")),
         moments=MOMENTS["AdamW"] if moments is None else moments,

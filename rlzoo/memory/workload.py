@@ -78,6 +78,7 @@ class Generation(NamedTuple):
     tensor_parallel: int = 1
     parallel_sizes: tuple[int, ...] = (1,)
     pilots: int = 0  # the most pilot responses that the sampler generates at once
+    mask_size: int = 0  # the expected number of tokens that top-p and top-k keep; 0 without them
 
 
 class Trainee(Described, Protocol):

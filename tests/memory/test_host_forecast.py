@@ -144,6 +144,16 @@ def test_uncertain_needs_only_warn(forecast, caplog):
     assert f"plus {8 * replayed.inputs.routes / 1e9:.1f} GB for routes" in caplog.text
 
 
+def test_sampling_masks_are_counted(forecast):
+    sizes = ("responses_per_step=1024", "max_response_tokens=16000", "top_k=50")
+    masked = foreseen(empty_model(LARGE["7B"]), *FSDP, *(f"datamodule.{x}" for x in sizes))
+    assert forecast.inputs.masks == 0
+    # Each of 8 ranks has 51 integers per token, and two copies of an eighth of them.
+    expected = 10 * 1024 * 16_000 * 51 * 4
+    assert f"{expected / 1e9:.1f} GB for sampling masks" in host_note(masked)
+    assert masked.inputs.setting.mask_size == 50
+
+
 def test_plan_counts_the_checkpoint(monkeypatch):
     monkeypatch.setattr(plan, "HOST_BYTES", 80e9)
     text = "\n".join(plan.plan_lines(compose("model=qwen25_math_7b", *FSDP, "plan=h100")))

@@ -10,14 +10,16 @@ from lightning.pytorch.plugins.precision import Precision
 from transformers import TopKLogitsWarper, TopPLogitsWarper
 
 from rlzoo.algos import GRPO
+from rlzoo.learning import scoring
 from rlzoo.loop import prepare_updates
+from rlzoo.memory import formulas
 from rlzoo.models import truncation
 from rlzoo.models.logit_transform import MEASURED, LogitTransform
 from rlzoo.models.logprobs import response_hidden, response_scores
 from rlzoo.models.vocabulary import TILE_ELEMENTS
 from rlzoo.rollouts.gradient_norms import gradient_norms
 from rlzoo.types import BatchRow, Prompt, Rollouts, collate
-from rlzoo.types.truncation import Truncation
+from rlzoo.types.truncation import SamplingMask, Truncation
 from rlzoo_bench.helpers._live import peak_bytes
 from tests.conftest import VOCABULARY, make_tiny_model
 from tests.helpers.recorded import judged, recorded_rollouts
@@ -180,6 +182,26 @@ def test_memory_does_not_grow_with_tokens_times_vocabulary(monkeypatch):
     assert peak_bytes(update) < length * vocabulary * 4 / 4
 
 
+@pytest.mark.slow
+def test_memory_estimate_covers_the_restricted_head(monkeypatch):
+    vocabulary, width, length = 2048, 512, 256
+    monkeypatch.setitem(TILE_ELEMENTS, "cpu", 64 * vocabulary)
+    monkeypatch.setitem(formulas.TILE, "cpu", 4 * 64 * vocabulary)
+    monkeypatch.setattr(truncation, "MIN_BLOCK", 1)
+    model = make_tiny_model()
+    model.set_output_embeddings(torch.nn.Linear(width, vocabulary, bias=False))
+    batch = collate([BatchRow([1], torch.arange(length), truncation=Truncation(50, 1.0))])
+    hidden = torch.randn(length, width, requires_grad=True)
+    shape = formulas.shape_of(model.config, model)._replace(vocabulary=vocabulary, width=width)
+    setting = formulas.Setting(compute_dtype="float32", device="cpu", mask_size=50)
+    estimate = formulas.training(shape, setting, formulas.Activations(0, 0), length)["logits"]
+
+    def update():
+        response_scores(model, batch, 0.7, hidden).logprobs.sum().backward()
+
+    assert 0.7 * estimate < peak_bytes(update) < estimate
+
+
 # --- a rollout step -----------------------------------------------------------------------------
 
 
@@ -229,6 +251,21 @@ def test_masks_are_those_of_the_weights_that_sampled(name, changes, has_episodes
                 torch.testing.assert_close(actual[mask], expected, atol=1e-4, rtol=0)
         # This stands for an update that changes all masks.
         algo.policy.load_state_dict(make_tiny_model(seed=3).state_dict())
+
+
+def test_ranks_exchange_masks_one_microbatch_at_a_time(monkeypatch):
+    sizes = []
+
+    def all_gather(item):
+        sizes.append(len(item[0].values))
+        return [item]
+
+    monkeypatch.setattr(scoring, "all_gather", all_gather)
+    masks = {i: SamplingMask(torch.arange(i + 1), torch.tensor([i + 1])) for i in range(3)}
+    # Another rank has a third microbatch, so this one must take part in a third exchange.
+    gathered = scoring.gather_masks([{0: masks[0], 1: masks[1]}, {2: masks[2]}], num_rounds=3)
+    assert sizes == [3, 3, 0]
+    torch.testing.assert_close(gathered, masks)
 
 
 @pytest.mark.parametrize("name", ["opd", "sdpo"])

@@ -46,6 +46,7 @@ from rlzoo.memory.host import check_host_memory
 from rlzoo.memory.inputs import MemoryInputs, memory_inputs
 from rlzoo.memory.layout_limits import strategy_obstacles
 from rlzoo.memory.resumed import forecast_resumed, has_run_before
+from rlzoo.memory.sampling_masks import mean_mask_size
 from rlzoo.memory.speed import with_known_speed
 from rlzoo.memory.workload import Generation, Hardware, Trainee, Workload, configured_hardware
 from rlzoo.models.gpu_specs import Gpu, installed_gpu
@@ -326,4 +327,5 @@ def describe_generation(cfg: Settings, given: Given) -> Generation:
         max_oversampling=sampler.max_oversampling,
         responses_per_prompt=data.responses_per_prompt,
         pilots=sampler.pilots * data.prompts_per_epoch,
+        mask_size=mean_mask_size(data.get("top_k", 0), data.get("top_p", 1.0)),
     )
