@@ -12,9 +12,9 @@ from tests.rollouts.plain.small_training import distance, make_policy
 pytestmark = [pytest.mark.slow, pytest.mark.deepspeed]
 STRATEGIES = ("ddp", "zero1", "zero2", "zero3", "fsdp")
 # The cases of CI. They clip, have three microbatches per rank, and leave a rank without responses.
-COMMON = [Case(x, clip=CLIP, is_sparse=True) for x in ("ddp", "zero2", "zero3", "fsdp")]
-RESUMED = COMMON[1]._replace(event="resume")
+COMMON = [Case(x, clip=CLIP, is_sparse=True) for x in ("zero2", "fsdp")]
 VARIANTS = {
+    "sparse": [Case(x, clip=CLIP, is_sparse=True) for x in ("ddp", "zero1", "zero3")],
     "clipping": [Case(x, clip=CLIP) for x in (*STRATEGIES, "zero2_offload")],
     "pods": [Case(x, sampler="pods", is_sparse=True) for x in STRATEGIES],
     "direct_calls": [Case(x, "Direct") for x in STRATEGIES],
@@ -48,7 +48,7 @@ def on_one_process(folder):
 
 @pytest.fixture(scope="module")
 def common_results(folder):
-    return fit_on_ranks([*COMMON, RESUMED], folder)
+    return fit_on_ranks(COMMON, folder)
 
 
 def largest_difference(weights, other):
@@ -83,11 +83,6 @@ def test_two_ranks_train_and_save_like_one_process(case, common_results, on_one_
     assert all(0 < result["num_scored"] < expected["num_scored"] for result in results)
 
 
-def test_resume_from_shards_is_exact(common_results):
-    whole = common_results[RESUMED._replace(event=None)]
-    assert_resumed_exactly(RESUMED, common_results[RESUMED], whole)
-
-
 def test_common_cases_clip_only_some_steps(on_one_process):
     """A gradient of the wrong scale would go unnoticed if all steps were clipped."""
     norms = on_one_process(COMMON[0])["norms"]
@@ -104,6 +99,7 @@ def test_variant_trains_like_one_process(variant, on_one_process, tmp_path):
 RESUMES = {
     "ddp": Case("ddp", lora=0.2),
     "zero1": Case("zero1", "Late"),
+    "zero2": COMMON[0],
     "zero2_bf16": Case("zero2", precision="bf16-mixed"),
     "zero3_two_nodes": Case("zero3", "Late", lora=0.2, num_nodes=2),
     "fsdp_two_nodes": Case("fsdp", "Late", precision="bf16-mixed", num_nodes=2),
