@@ -2,10 +2,12 @@
 
 import math
 from collections import defaultdict
-from collections.abc import Collection, Hashable, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from typing import Any
 
+import torch
 from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
 from rlzoo.models.gather import full_tensor
@@ -54,15 +56,33 @@ def clip_gradients(optimizer: Optimizer, limit: float, frozen: Collection[str]) 
     Returns the norms before clipping, by name.
     """
     groups = optimizer.param_groups
-    own_norms: dict[int, Tensor] = {}
+    norms: dict[int, float] = {}
     for index, group in enumerate(groups):
         if group_name(groups, index) in frozen:
             for parameter in group["params"]:
                 parameter.grad = None
-        if gradients := [p.grad for p in group["params"] if p.grad is not None]:
-            own_norms[index] = full_tensor(nn.utils.get_total_norm(gradients))
-    norms = {index: float(norm) for index, norm in own_norms.items()}
+        if any(parameter.grad is not None for parameter in group["params"]):
+            norms[index] = gradient_norm(group["params"])
     for index, norm in clipping_norms(groups, norms).items():
-        total = own_norms[index].new_tensor(norm)
-        nn.utils.clip_grads_with_norm_(groups[index]["params"], limit, total)
+        clip_with_norm(groups[index]["params"], limit, norm)
     return norms_by_name(groups, norms)
+
+
+def gradient_norm(parameters: Iterable[Tensor]) -> float:
+    """Returns the joint norm of the parameters' gradients. All ranks must call it."""
+    gradients = split_by_sharding(x.grad for x in parameters if x.grad is not None)
+    return math.hypot(*(float(full_tensor(nn.utils.get_total_norm(x))) for x in gradients))
+
+
+def clip_with_norm(parameters: Iterable[Tensor], limit: float, norm: float) -> None:
+    """Scales the gradients down by limit / norm, if `norm` exceeds the limit."""
+    for part in split_by_sharding(parameters):
+        nn.utils.clip_grads_with_norm_(part, limit, torch.tensor(norm))
+
+
+def split_by_sharding(tensors: Iterable[Tensor]) -> list[list[Tensor]]:
+    """Separates FSDP's shards from whole tensors, since foreach kernels can't mix them."""
+    parts: dict[bool, list[Tensor]] = defaultdict(list)
+    for tensor in tensors:
+        parts[isinstance(tensor, DTensor)].append(tensor)
+    return list(parts.values())

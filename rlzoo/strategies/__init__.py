@@ -20,6 +20,7 @@ from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
 from torch.optim import Optimizer
 from transformers import PreTrainedModel
 
+from rlzoo.learning.clipping import split_by_sharding
 from rlzoo.memory.host_shards import HostShards
 from rlzoo.models.frozen import frozen_models
 from rlzoo.models.gather import DTYPES, local_shard, move_buffers
@@ -112,10 +113,13 @@ class FSDP(ModelParallelStrategy):
         with implied_configure_model(module):
             super().setup(trainer)
         # FSDP does not shard parameters that sit directly on the LightningModule or in a container,
-        # and so does not average their gradients. Register a hook that averages them.
+        # so they are kept equal on all ranks as under DDP.
         for parameter in unsharded_parameters(module):
+            torch.distributed.broadcast(parameter.detach(), 0)
             if parameter.requires_grad:
                 parameter.register_hook(mean_over_ranks)
+        for optimizer in self.optimizers:
+            allow_unsharded_parameters(optimizer)
 
     def teardown(self) -> None:
         if self.loader is not None:
@@ -193,6 +197,13 @@ def unsharded_parameters(module: nn.Module) -> Iterator[nn.Parameter]:
     yield from module.parameters(recurse=False)
     for child in module.children():
         yield from unsharded_parameters(child)
+
+
+def allow_unsharded_parameters(optimizer: Optimizer) -> None:
+    """Turns off the multi-tensor kernels for groups that have sharded and unsharded parameters."""
+    for group in optimizer.param_groups:
+        if len(split_by_sharding(group["params"])) > 1:
+            group.update({name: False for name in ("foreach", "fused") if name in group})
 
 
 def mean_over_ranks(gradient: Tensor) -> Tensor:

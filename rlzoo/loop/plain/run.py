@@ -24,6 +24,7 @@ from rlzoo.algos.base.trainer_patches import (
 )
 from rlzoo.callbacks.rank_watch import RankWatch
 from rlzoo.errors import is_out_of_memory
+from rlzoo.learning.clipping import clip_with_norm, gradient_norm
 from rlzoo.learning.optimization import clip_limit
 from rlzoo.loop.checks.layout import check_same_layout
 from rlzoo.loop.checks.trainer_checks import check_lora_strategy, check_strategy, zero_stage
@@ -33,6 +34,7 @@ from rlzoo.models.gather import float_buffers, restore_buffers
 from rlzoo.models.lora.adapters import lora_of
 from rlzoo.rollouts.data import RolloutData
 from rlzoo.rollouts.plain.connection import PlainConnection, is_plain_module
+from rlzoo.strategies import FSDP
 from rlzoo.types import Rollouts
 
 if TYPE_CHECKING:
@@ -71,6 +73,8 @@ def run_plain(
         stack.enter_context(wrapped_method(plugin, "convert_input", convert_unless_rollouts))
         if zero_stage(strategy):
             stack.enter_context(wrapped_method(plugin, "clip_gradients", clip_in_zero, strategy))
+        if isinstance(strategy, FSDP):
+            stack.enter_context(wrapped_method(plugin, "clip_grad_by_norm", clip_in_fsdp))
         stack.enter_context(safe_checkpoints(trainer, options.get("weights_only")))
         if trainer.world_size > 1:
             stack.enter_context(watching_ranks(trainer, module))
@@ -106,6 +110,12 @@ def clip_in_zero(
 ) -> None:
     """Implements `LightningModule.clip_gradients`, which Lightning ignores under DeepSpeed."""
     strategy.clip_next_step(clip_limit(clip_val, gradient_clip_algorithm))
+
+
+def clip_in_fsdp(clip: Method, optimizer: Optimizer, clip_val: float) -> None:
+    """Clips by norm. Lightning's method fails if only some of the parameters are sharded."""
+    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    clip_with_norm(parameters, clip_val, gradient_norm(parameters))
 
 
 @contextmanager

@@ -20,6 +20,7 @@ from torch.nn.utils.rnn import pad_sequence
 from examples.own_training import PolicyGradient, grpo_advantages, policy_gradient_loss
 from rlzoo import FSDP, GVM, PODS, DeepSpeed, microbatched_loss
 from rlzoo.models.gather import full_state
+from rlzoo.models.logprobs import response_scores
 from tests.helpers import forked
 from tests.rollouts.plain.small_training import LR, is_even, make_data, make_policy, make_trainer
 
@@ -108,6 +109,33 @@ class Direct(Example):
         spans = zip(logprobs, prompts, rows, strict=True)
         sums = torch.stack([x[len(prompt) - 1 : len(row) - 1].sum() for x, prompt, row in spans])
         return -(scale[list(mine)] * sums).sum() * self.trainer.world_size
+
+
+class TwoLosses(Example):
+    """Adds a second loss, which reads a frozen reference and a parameter outside of any model."""
+
+    def __init__(self, case):
+        super().__init__(case)
+        self.reference = make_policy().eval().requires_grad_(False)
+        # Without a seed, the ranks would draw different values. Those of rank 0 must win.
+        rank = int(os.environ.get("RANK", 0))
+        self.coefficients = torch.nn.Parameter(torch.tensor([0.5, 0.1]) + rank)
+
+    def penalty(self, batch):
+        with torch.no_grad():
+            reference = response_scores(self.reference, batch, 1.0).logprobs
+        log_ratios = response_scores(self.policy, batch, 1.0).logprobs - reference
+        slope, offset = self.coefficients
+        return (batch.weights * (slope * log_ratios + offset) ** 2).sum() / batch.divisor
+
+    def training_step(self, rollouts, batch_idx):
+        loss = super().training_step(rollouts, batch_idx)
+        return loss + microbatched_loss(self, rollouts, self.penalty, max_tokens=self.max_tokens)
+
+    def configure_optimizers(self):
+        trained = [x for x in self.parameters() if x.requires_grad]
+        # On a GPU, foreach=True is the default.
+        return torch.optim.SGD(trained, LR, momentum=0.5, foreach=True)
 
 
 class Manual(Example):

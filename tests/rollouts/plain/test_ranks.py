@@ -18,6 +18,7 @@ VARIANTS = {
     "clipping": [Case(x, clip=CLIP) for x in (*STRATEGIES, "zero2_offload")],
     "pods": [Case(x, sampler="pods", is_sparse=True) for x in STRATEGIES],
     "direct_calls": [Case(x, "Direct") for x in STRATEGIES],
+    "two_losses": [Case(x, "TwoLosses", clip=CLIP) for x in STRATEGIES],
     "manual": [Case(x, "Manual") for x in STRATEGIES],
     "two_optimizers": [Case(x, "TwoOptimizers") for x in ("ddp_unused", "fsdp")],
     "accumulation": [Case(x, accumulate=2) for x in STRATEGIES],
