@@ -178,6 +178,7 @@ def test_objects_have_the_model_defaults_of_the_command_line(declares_defaults, 
     data = SFTDataModule(ArithmeticPrompts(), load_tokenizer(model))
     assert data.max_prompt_tokens == cfg.sizes.max_prompt_tokens
     assert data.max_response_tokens == cfg.sizes.max_solution_tokens
+    assert data.on_too_long == cfg.sizes.on_too_long
 
 
 def other_teacher(folder: Path) -> Path:

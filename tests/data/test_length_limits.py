@@ -11,8 +11,11 @@ from rlzoo.config.assembly.resolve import resolve
 from rlzoo.config.composition import compose_config
 from rlzoo.config.schema import check_settings
 from rlzoo.data.length_limits import check_outliers
+from rlzoo.data.tasks.arithmetic import ArithmeticPrompts
 from rlzoo.errors import UserError
+from rlzoo.loop.supervised import SFTDataModule
 from rlzoo.models.loading import TINY
+from rlzoo.models.tokenizer import load_tokenizer
 
 LONG = "Read this. " * 130
 
@@ -84,3 +87,24 @@ def test_long_solutions_stop_supervised_training(folder):
     resolved(folder, *sft, sizes=[re.search(r"Set (\S+)\.", str(error.value))[1]])
     with pytest.raises(UserError, match="max_response_tokens=3072 is too low"):
         resolved(folder, *sft, sizes=["max_prompt_tokens=64"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("num_long", [1, 6])
+def test_supervised_data_module_drops_only_outliers_by_default(folder, num_long):
+    corpus = [(f"{i}?", f"{LONG * 3 * (i < num_long)}1") for i in range(12)]
+    tokenizer = load_tokenizer(str(folder / "model"))
+
+    def num_examples(**options):
+        source = ArithmeticPrompts(num_train=4, num_val=2)
+        data = SFTDataModule(source, tokenizer, corpus=corpus, batch_size=2, **options)
+        data.setup("fit")
+        return len(data.corpus)
+
+    assert num_examples(on_too_long="drop") == 12 - num_long
+    assert num_examples(max_response_tokens=3072) == 12 - num_long
+    if num_long == 1:
+        assert num_examples() == 11
+    else:
+        with pytest.raises(UserError, match="max_response_tokens=3072 is too low"):
+            num_examples()

@@ -8,10 +8,7 @@ from rlzoo.config.placeholders import is_supervised, written_values
 from rlzoo.config.settings import Settings
 from rlzoo.data.length_limits import check_prompt_lengths
 from rlzoo.models.tokenizer import eos_token_ids
-from rlzoo.utils.targets import build, target_of
-
-# Loaded by name, since RL runs don't import supervised training.
-CHECK_EXAMPLES = "rlzoo.loop.supervised.length_limits.check_example_lengths"
+from rlzoo.utils.targets import build
 
 
 def default_limits(cfg: Settings) -> list[str]:
@@ -33,10 +30,10 @@ def is_default_size(cfg: Settings, name: str) -> bool:
 
 def check_default_limits(cfg: Settings, given: Given = SETTINGS_ONLY) -> None:
     """Raises a UserError if a default length limit drops more than a few outliers."""
-    limits = {name: cfg.datamodule[name] for name in default_limits(cfg)}
+    limits = default_limits(cfg)
     if limits and is_supervised(cfg):
         data = build(cfg.datamodule, build_source(cfg, given), build_tokenizer(cfg, given))
-        target_of({"_target_": CHECK_EXAMPLES})(data, limits)
+        data.check_limits_fit(limits)
     elif "max_prompt_tokens" in limits and cfg.datamodule.get("replay") is None:
         check_prompt_limit(cfg, given)
 

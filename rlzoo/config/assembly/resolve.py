@@ -22,9 +22,9 @@ from rlzoo.config.assembly.build_inputs import SETTINGS_ONLY, Assumptions, Given
 from rlzoo.config.assembly.frozen_dtype import warn_of_frozen_dtype
 from rlzoo.config.assembly.images import resolve_image_columns, resolve_images
 from rlzoo.config.assembly.learning_rate import resolve_lr
-from rlzoo.config.assembly.length_limits import check_default_limits
+from rlzoo.config.assembly.length_limits import check_default_limits, default_limits
 from rlzoo.config.assembly.memory import described_sampler, estimate_memory, fit_memory
-from rlzoo.config.assembly.parts import build_tokenizer
+from rlzoo.config.assembly.parts import build_source, build_tokenizer
 from rlzoo.config.assembly.precision import resolve_precision
 from rlzoo.config.assembly.run_config import make_config
 from rlzoo.config.assembly.schedule import resolve_schedule
@@ -102,7 +102,8 @@ def resolve(
         model_node = cfg.model
         lora = continued_settings(model_node.lora, model_node.path, model_node.trust_remote_code)
         add_settings(model_node, {"lora": lora})
-    model, size = resolve_data(cfg, given, resumed, assumptions)
+    starts_run = resumed is None and assumptions is None
+    model, size = resolve_data(cfg, given, resumed, assumptions, checks_limits=starts_run)
     resolve_schedule(cfg, resumed, is_dry_run=assumptions is not None)
     # A user's own training code gives a `PlainTraining`. Its settings have no `algo` node, so the
     # steps below read only the members of a `Trainee` from it.
@@ -113,7 +114,7 @@ def resolve(
         pad_token_id = build_tokenizer(cfg, given).pad_token_id if assumptions is None else None
         algo = build_algorithm(cfg, policy, pad_token_id)
     if resumed is None:
-        check_new_run(cfg, given, algo, is_dry_run=assumptions is not None)
+        algo.policy_source.check_initial_weights()
     if is_limit_automatic and algo.extends_rollouts:
         limit_own_responses(cfg, resumed)
     sampler = described_sampler(cfg, given)
@@ -138,20 +139,17 @@ def resolve(
     return Resolved(cfg, config, with_references, forecast, size, algo, sampler)
 
 
-def check_new_run(cfg: Settings, given: Given, algo: PolicyAlgorithm, is_dry_run: bool) -> None:
-    """Raises a UserError unless a run would start from the weights and prompts that were meant."""
-    algo.policy_source.check_initial_weights()
-    if not is_dry_run:
-        check_default_limits(cfg, given)
-
-
 def resolve_data(
     cfg: Settings,
     given: Given = SETTINGS_ONLY,
     resumed: Mapping[str, Any] | None = None,
     assumptions: Assumptions | None = None,
+    checks_limits: bool = False,
 ) -> tuple[PretrainedConfig, DataSize | None]:
     """Resolves the settings that need no algorithm: template, images, precision and sizes.
+
+    Args:
+        checks_limits: whether to stop if a default length limit drops more than a few outliers.
 
     Returns:
         The model's config, and the size of the data as far as the run needed to measure it.
@@ -168,10 +166,15 @@ def resolve_data(
     resolve_precision(cfg, resumed, model)
     if resumed is not None and not is_supervised(cfg):
         keep_end_of_turn(cfg, resumed)
+    if checks_limits and default_limits(cfg):
+        # The sizes and the check then read the data only once.
+        given = given._replace(source=build_source(cfg, given))
     size = find_data_size(cfg, given, model) if assumptions is None else assumptions.data_size
     resolve_sizes(cfg, model, size, resumed, given)
     if reads_prompts:
         resolve_num_validated(cfg, resumed)
+    if checks_limits:
+        check_default_limits(cfg, given)
     return model, size
 
 

@@ -1,11 +1,12 @@
 """Supervised training data: worked solutions or correct rollouts."""
 
+import copy
 import hashlib
 import json
 import logging
 import random
 from array import array
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Annotated, Any, Literal, Self, cast
 
@@ -25,7 +26,9 @@ from rlzoo.data.lazy import (
     hash_prompts,
     index_prompts,
 )
-from rlzoo.data.long_rows import apply_on_too_long, at_least, row_prefix
+from rlzoo.data.length_limits import LONGEST, NUM_MEASURED, SPLITS, check_outliers, samples
+from rlzoo.data.log import without_data_log
+from rlzoo.data.long_rows import apply_on_too_long, at_least, naming_row, row_prefix
 from rlzoo.data.messages import LOSS_KEYS, LossKey, message_text
 from rlzoo.data.mixed_order import describe_sources, source_shares
 from rlzoo.data.overlap import OnOverlap, held_out_splits, keys_to_drop, log_overlap, without_keys
@@ -77,6 +80,11 @@ DIGESTS = {
 # Examples are loaded in pools, each enough for this many updates. With `group_by_length`, each pool
 # is sorted by length to save padding.
 POOL = 16
+# Maps each length limit to the length of a sequence that it applies to.
+LENGTH_OF: dict[str, Callable[[BatchRow], int]] = {
+    "max_prompt_tokens": lambda row: len(row.prompt_ids),
+    "max_response_tokens": lambda row: len(row.response_ids),
+}
 
 
 @checked
@@ -107,6 +115,8 @@ class SFTDataModule(lightning.LightningDataModule):
         max_response_tokens: the most tokens of a solution, counted from the first trained token to
             the end token; None uses the default of the tokenizer's model.
         on_too_long: what to do with an example that exceeds a length limit: "error" or "drop".
+            None uses the default of the tokenizer's model. A limit that is None then drops only a
+            few outliers, or else stops the run.
         on_overlap: what to do with prompts of the train split that are also in the validation
             or test split: "drop", "warn" (keep them) or "error". "auto" drops them, but stops if
             they are the majority. It does not apply to `corpus` or `rollouts`.
@@ -144,7 +154,7 @@ class SFTDataModule(lightning.LightningDataModule):
         group_by_length: Annotated[bool, Effect.RUN] = True,
         max_prompt_tokens: Annotated[AtLeast1 | None, Effect.CONTENT] = None,
         max_response_tokens: Annotated[AtLeast1 | None, Effect.SCORES] = None,
-        on_too_long: Annotated[Literal["error", "drop"], Effect.CONTENT] = "error",
+        on_too_long: Annotated[Literal["error", "drop"] | None, Effect.CONTENT] = None,
         on_overlap: OnOverlap = "auto",
         seed: Annotated[Seed | None, Effect.RUN] = None,
     ) -> None:
@@ -192,7 +202,8 @@ class SFTDataModule(lightning.LightningDataModule):
             "max_response_tokens": max_response_tokens,
         }
         self._default_limits = [name for name, limit in limits.items() if limit is None]
-        self.on_too_long = on_too_long
+        self.on_too_long = on_too_long or defaults.on_too_long
+        self._drops_by_default = on_too_long is None and self.on_too_long == "drop"
         self.on_overlap = on_overlap
         self.seed = default_seed() if seed is None else seed
         self._is_seed_given = seed is not None
@@ -250,6 +261,8 @@ class SFTDataModule(lightning.LightningDataModule):
         # A `RolloutDataModule` may have used the same source in the meantime.
         if hasattr(self.source, "require"):
             self.source.require(solution=self.uses_train_split)
+        if stage == "fit" and self._drops_by_default and not resumed_data_state(self.trainer):
+            self.check_limits_fit(self._default_limits)
         train = self.source.load("train") if self.uses_train_split else None
         # Load the validation split after the training split, since the file that is opened first
         # must have all the columns that the settings name.
@@ -325,6 +338,34 @@ class SFTDataModule(lightning.LightningDataModule):
             self._mixed_order = MixedCorpusOrder(sources, weights, self.seed)
         if sources and world()[0] == 0:
             log.info(describe_sources(sources, source_shares(sources, weights), val))
+
+    def check_limits_fit(self, names: Sequence[str]) -> None:
+        """Raises a UserError if one of these length limits drops more than a few outliers."""
+        if not names:
+            return
+        context = limits_of(self.tokenizer).longest
+        # An example that is far over the limits would be tokenized only in part.
+        unlimited = copy.copy(self)
+        unlimited.max_prompt_tokens = unlimited.max_response_tokens = context or LONGEST
+        unlimited._encoders = {}
+        with without_data_log(), naming_row(self.source):
+            for split, label, pairs in self.sampled_examples():
+                examples = [unlimited.encode(pair, name) for name, pair in pairs.items()]
+                for key in names:
+                    lengths = [max(map(LENGTH_OF[key], rows)) for rows in examples]
+                    check_outliers(lengths, key, getattr(self, key), context, split, label)
+
+    def sampled_examples(self) -> Iterator[tuple[str, str, dict[str, Pair]]]:
+        """Yields a split, a description and a sample of named examples, for each data set."""
+        for split, kind in SPLITS.items():
+            label = f"{kind} examples"
+            if split == "train" and not self.uses_train_split:
+                indices = range(0, len(self.corpus), max(1, len(self.corpus) // NUM_MEASURED))
+                yield split, label, {str(i): self.corpus[i] for i in indices}
+                continue
+            for name, prompts in samples(self.source.load(split)):
+                pairs = {x.id: to_pair(x) for x in prompts if (x.solution or "").strip()}
+                yield split, label if name is None else f"{label} of {name}", pairs
 
     def check_lengths(self, corpus: Sequence[Pair], name: str) -> tuple[Sequence[Pair], set[int]]:
         """Returns the examples within the length limits, and hashes of their tokenized prompts.
