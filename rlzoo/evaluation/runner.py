@@ -369,7 +369,8 @@ def choose_templates(cfg: DictConfig, source: ModelSource) -> None:
         trained = trained_template(source.init_from, source.path)
     for name, suite in cfg.eval.items():
         if template := suite.data.get("template"):
-            resolve_template(template, trained, partial(suite_has_answers, name, suite))
+            asks = partial(suite_has_answers, name, suite)
+            resolve_template(template, trained, asks, f"eval.{name}.data.template")
             warn_of_own_template(name, template, trained)
 
 

@@ -1,6 +1,5 @@
 """Reads the prompt template that a policy was trained with."""
 
-import logging
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -19,11 +18,11 @@ from rlzoo.models.paths import (
 )
 from rlzoo.utils.plain_values import unescape
 
-log = logging.getLogger(__name__)
-
 # When a run mixes several data sets, its saved prompt template stores each data set's template
 # under this key, by name.
 SOURCES = "sources"
+# Under this key, a template names the custom class that rendered its prompts. It is never imported.
+CLASS_NAME = "class_name"
 NO_TEXTS: dict[str, Any] = {"system": None, "user_prefix": "", "user_suffix": ""}
 # The prompt template settings that affect a prompt, each with the value at which it has no effect.
 PLAIN = NO_TEXTS | {
@@ -39,15 +38,14 @@ def trained_template(*paths: str | None) -> dict[str, Any] | None:
     """Returns the first saved prompt template that is found in `paths`, or None.
 
     The result has the keys of `PLAIN`. For a mixture of data sets, it also has their templates
-    under `SOURCES`.
+    under `SOURCES`. For a custom class, it has `CLASS_NAME`.
 
     Args:
         paths: model directories, hub names, checkpoints, or the rollouts of a run.
     """
     for path in filter(None, paths):
         if template := recorded_template(path):
-            warn_of_custom_class(path, template)
-            return prompt_keys(template)
+            return with_class_name(prompt_keys(template), template)
     return None
 
 
@@ -100,10 +98,9 @@ def prompt_keys(template: Mapping[str, Any]) -> dict[str, Any]:
     return keys | {"arguments": dict(keys["arguments"] or {}) or None}
 
 
-def warn_of_custom_class(path: str, template: Mapping[str, Any]) -> None:
-    target = str(template.get("_target_", "rlzoo."))
-    if not target.startswith("rlzoo."):
-        log.warning(
-            f"{path} was trained with the template class {target}, which rlzoo doesn't import"
-            f" automatically from model files. To use it, set data.template._target_={target}."
-        )
+def with_class_name(keys: dict[str, Any], template: Mapping[str, Any]) -> dict[str, Any]:
+    """Adds the name of each template's custom class, if any, to the result of `prompt_keys`."""
+    for name, own in keys.get(SOURCES, {}).items():
+        keys[SOURCES][name] = with_class_name(own, template[SOURCES][name])
+    target = str(template.get(CLASS_NAME) or template.get("_target_") or "rlzoo.")
+    return keys if target.startswith("rlzoo.") else keys | {CLASS_NAME: target}

@@ -17,13 +17,17 @@ from rlzoo.config.python_overrides import configured_by
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.datamodule import RolloutDataModule
+from rlzoo.errors import UserError
 from rlzoo.export import export
 from rlzoo.loop.supervised import SFTDataModule
 from rlzoo.loop.supervised import data as supervised_data
 from rlzoo.models.paths import model_directory
 from rlzoo.models.policy import load_policy
+from rlzoo.models.saving import write_template
 from rlzoo.models.tokenizer import load_tokenizer
+from rlzoo.models.trained_template import trained_template
 from rlzoo.rollouts.generate import RolloutGenerator
+from rlzoo.utils.targets import build
 from tests.evaluation.evaluations import passed
 from tests.helpers import warm
 from tests.helpers.other_model import make_other_model, make_random_smollm, on_date
@@ -308,11 +312,27 @@ def test_a_setting_replaces_one_key_of_the_policys_template(tmp_path, caplog):
     assert "has user_prefix=''; the model was trained with 'Add: '." in caplog.text
 
 
-def test_files_of_a_model_choose_no_class_and_no_reference(tmp_path, caplog):
-    cfg = chosen(policy_with(tmp_path, {"_target_": "mine.Template", "system": "${seed}"}))
-    assert cfg.data.template._target_ == "rlzoo.data.templates.PromptTemplate"
+def test_files_of_a_model_choose_no_reference(tmp_path):
+    cfg = chosen(policy_with(tmp_path, {"system": "${seed}"}))
     assert PromptTemplate(cfg.data.template.system).system == "${seed}"
-    assert "set data.template._target_=mine.Template" in caplog.text
+
+
+class Shouting(PromptTemplate):
+    pass
+
+
+@pytest.mark.parametrize("is_saved_again", [False, True])
+def test_user_chooses_the_class_of_a_policy_with_a_custom_template(tmp_path, is_saved_again):
+    name = f"{__name__}.Shouting"
+    model = policy_with(tmp_path, {"_target_": name, "system": "Hi."})
+    if is_saved_again:
+        write_template(tmp_path, trained_template(str(tmp_path)))
+    with pytest.raises(UserError, match=f"set data.template._target_={name}"):
+        chosen(model)
+    cfg = chosen(model, f"data.template._target_={name}", "eval=[arithmetic]")
+    assert cfg.data.template.system == "Hi."
+    assert isinstance(build(cfg.eval.arithmetic.data.template), Shouting)
+    assert chosen(model, "template=plain").data.template.system is None
 
 
 def test_auto_has_the_texts_of_qwen_boxed(other, file):

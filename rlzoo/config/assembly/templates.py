@@ -17,8 +17,10 @@ from rlzoo.config.source_nodes import data_nodes, is_mixture
 from rlzoo.data.log import without_data_log
 from rlzoo.data.long_rows import apply_on_too_long
 from rlzoo.data.templates import PromptSource, has_answers
+from rlzoo.errors import UserError
 from rlzoo.logs.run_settings import CALL_KEYS, escaped
 from rlzoo.models.trained_template import (
+    CLASS_NAME,
     NO_TEXTS,
     PLAIN,
     SOURCES,
@@ -108,7 +110,10 @@ def choose_suite_templates(
 
 
 def resolve_template(
-    template: Settings, trained: Template | None, asks_for_answers: Callable[[], bool]
+    template: Settings,
+    trained: Template | None,
+    asks_for_answers: Callable[[], bool],
+    setting: str = "data.template",
 ) -> None:
     """Fills in an `auto` prompt template, keeping the keys that the user has set.
 
@@ -119,6 +124,10 @@ def resolve_template(
         asks_for_answers: a function that returns whether the questions have reference answers or
             solutions. If they have none and `trained` is None, the prompt does not ask for a boxed
             answer.
+        setting: the template's name in an error message.
+
+    Raises:
+        UserError: the policy was trained with a custom class, and the user has chosen none.
     """
     written = to_container(template, resolve=False)
     unset = set(placeholder_arguments(template, "unless_trained"))
@@ -129,7 +138,14 @@ def resolve_template(
         if template.only_with_answer and not asks_for_answers():
             values |= NO_TEXTS
     else:
-        values = PLAIN | {key: value for key, value in trained.items() if key != SOURCES}
+        if CLASS_NAME in trained and written["_target_"] == DEFAULT_CLASS:
+            raise UserError(
+                f"The model was trained with the template class {trained[CLASS_NAME]}, and rlzoo"
+                " imports no class that a model's files name. To use it, set"
+                f" {setting}._target_={trained[CLASS_NAME]}. To prompt without it, choose a"
+                " template, such as template=plain."
+            )
+        values = PLAIN | {k: x for k, x in trained.items() if k not in (SOURCES, CLASS_NAME)}
     unset |= {key for key in values if key not in NO_TEXTS and written.get(key) is None}
     if written["_target_"] == DEFAULT_CLASS:
         unset.add("_target_")
