@@ -11,6 +11,7 @@ from rlzoo.config.origins import Origin, is_set_by_user, origin_of, user_setting
 from rlzoo.config.placeholders import written_values
 from rlzoo.config.settings import add_settings
 from rlzoo.data.environment_targets import has_reward, import_path
+from rlzoo.logs.run_folder import named_checkpoints
 from rlzoo.models.paths import training_settings
 from rlzoo.utils.conf_folder import conf_dir
 from rlzoo.utils.plain_values import value_at
@@ -57,7 +58,6 @@ def resumed_settings(cfg: DictConfig) -> Mapping[str, Any]:
     name = cfg.get("ckpt_path")
     if name is None:
         return {}
-    path = Path(cfg.run_dir if name in ("last", "auto", "best") else name).expanduser()
-    if (path / "checkpoints").is_dir():
-        return training_settings(path / "checkpoints" / "last.ckpt")
-    return training_settings(path) if path.suffix == ".ckpt" else {}
+    if folder := named_checkpoints(name, Path(cfg.run_dir)):
+        return training_settings(folder / "last.ckpt") if folder.is_dir() else {}
+    return training_settings(Path(name).expanduser())

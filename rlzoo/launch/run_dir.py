@@ -28,6 +28,7 @@ from rlzoo.logs.run_folder import (
     Content,
     checkpoint_files,
     folder_content,
+    named_checkpoints,
     own_names,
     refuse_evaluation,
     refuse_moved_inputs,
@@ -156,12 +157,11 @@ def locate_checkpoint(ckpt_path: str, run_dir: Path) -> Path:
     """Resolves `ckpt_path`, such as "last", to a checkpoint path, which need not exist."""
     from rlzoo.models.checkpoints import best_weights, last_checkpoint
 
-    if ckpt_path in ("last", "auto"):
-        return last_checkpoint(run_dir / "checkpoints")
     path = Path(ckpt_path).expanduser()
-    if ckpt_path == "best" and not path.exists():
-        return best_weights(run_dir / "checkpoints")
-    return last_checkpoint(path / "checkpoints") if (path / "checkpoints").is_dir() else path
+    if (folder := named_checkpoints(ckpt_path, run_dir)) is None:
+        return path
+    is_best = ckpt_path == "best" and not path.exists()
+    return best_weights(folder) if is_best else last_checkpoint(folder)
 
 
 def choose_checkpoint(ckpt_path: str | None, run_dir: Path) -> Path | None:

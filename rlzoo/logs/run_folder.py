@@ -92,6 +92,14 @@ def run_files(run_dir: Path) -> list[str]:
     return own_names(run_dir, names)
 
 
+def named_checkpoints(ckpt_path: str, run_dir: Path) -> Path | None:
+    """Returns the `checkpoints/` folder that `ckpt_path` stands for; None if it is a checkpoint."""
+    path = Path(ckpt_path).expanduser()
+    if ckpt_path in ("last", "auto") or (ckpt_path == "best" and not path.exists()):
+        return run_dir / "checkpoints"
+    return path / "checkpoints" if (path / "checkpoints").is_dir() else None
+
+
 def checkpoint_files(folder: Path) -> list[Path]:
     """Returns the files in `checkpoints/` that a run would replace or remove."""
     return sorted(path for path in folder.glob("*") if is_checkpoint_name(path.name))
