@@ -112,8 +112,8 @@ def write_keys(run_dir: Path, keys: Array, continued: Path | None = None) -> Non
     """Stores a run's question hashes, so that a later evaluation needs no training data.
 
     Args:
-        continued: the directory of the run that this run resumes or branches off from. Its hashes
-            are stored too.
+        continued: the directory of the run that this run resumes, branches off from or takes its
+            initial weights from. Its hashes are stored too.
     """
     if continued is not None and (earlier := read_keys(continued)) is not None:
         keys = np.union1d(keys, earlier)

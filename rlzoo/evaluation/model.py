@@ -29,7 +29,7 @@ from rlzoo.models.checkpoints import is_checkpoint
 from rlzoo.models.images import reads_images
 from rlzoo.models.initial_weights import refuse_unmerged_adapter
 from rlzoo.models.lora.adapters import merged_weights
-from rlzoo.models.paths import model_directory
+from rlzoo.models.paths import model_directory, run_of_weights
 from rlzoo.models.policy import load_frozen
 from rlzoo.models.stored_paths import RunLocation
 from rlzoo.models.tokenizer import end_ids_of
@@ -56,12 +56,7 @@ class ModelSource(NamedTuple):
     @property
     def run_dir(self) -> Path | None:
         """The directory of the run that saved these weights, or None if there is none."""
-        weights = Path(self.init_from or self.path).expanduser().resolve()
-        is_export = weights.name in ("policy", "adapter")
-        if self.init_from is None and not is_export:
-            return None
-        folder = weights.parent if is_export else weights.parent.parent
-        return folder if (folder / "config.yaml").is_file() else None
+        return run_of_weights(self.path, self.init_from)
 
     def check_adapter(self, ignore_adapter: bool) -> None:
         """Raises a UserError for an adapter in a subfolder, unless a run began without it."""

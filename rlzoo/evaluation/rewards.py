@@ -3,6 +3,7 @@
 If the suites need different rewards, the settings have them under `reward_by_source.SUITE`.
 """
 
+import copy
 import logging
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -13,8 +14,10 @@ from omegaconf import DictConfig, OmegaConf
 from rlzoo.config.answers import reads_answers
 from rlzoo.config.assembly.rewards import as_reward
 from rlzoo.config.environment_class import is_agent_node
-from rlzoo.config.environment_reward import reward_file
+from rlzoo.config.environment_reward import gives_reward, reward_file, use_environment_reward
 from rlzoo.config.import_guard import StoredRun
+from rlzoo.config.names import to_container
+from rlzoo.config.origins import is_set_by_user
 from rlzoo.config.repeated import NotRepeated, repeated_in_evaluation
 from rlzoo.config.settings import add_settings
 from rlzoo.errors import UserError
@@ -62,12 +65,17 @@ def is_own_data(suite: Mapping[str, Any]) -> bool:
 def reward_of_run(cfg: DictConfig, run: StoredRun) -> DictConfig | None:
     """Returns the config of the reward that a model was trained with.
 
-    The result is None if that reward is unknown, or if it may not be loaded and isn't needed.
+    If the user chooses another environment that gives a reward, it is that reward instead. The
+    result is None if the reward is unknown, or if it may not be loaded and isn't needed.
 
     Raises:
         UserError: the user's own data is evaluated, and the reward has settings to repeat or may
             not be loaded.
     """
+    if has_other_environment(cfg, run) and gives_reward(cfg.environment):
+        changed = copy.deepcopy(cfg)
+        use_environment_reward(changed)
+        return OmegaConf.create(to_container(changed.reward, resolve=True))
     try:
         return load_reward(run, "reward", cfg.run_dir)
     except UserError as error:
@@ -76,6 +84,12 @@ def reward_of_run(cfg: DictConfig, run: StoredRun) -> DictConfig | None:
             raise with_advice(error) from error
         log.warning(f"Continuing the evaluation without the run's reward. {error}")
         return None
+
+
+def has_other_environment(cfg: DictConfig, run: StoredRun) -> bool:
+    """Returns whether the user has chosen an environment that the model didn't train in."""
+    is_other = value_at(cfg, "environment.target") != run.value("environment.target")
+    return is_set_by_user(cfg, "environment") and is_other
 
 
 def load_reward(run: StoredRun, key: str, run_dir: str) -> DictConfig | None:
@@ -115,7 +129,8 @@ def choose_rewards(
         names += own
     if names:
         set_rewards(cfg, dict.fromkeys(names, trained), [*suites])
-        log.info(f"Responses to {', '.join(names)} are scored with the run's reward.")
+        owner = "environment" if trained.get("verdict") == "environment" else "run"
+        log.info(f"Responses to {', '.join(names)} are scored with the {owner}'s reward.")
 
 
 def has_text_answers(suite: PreparedSuite) -> bool:

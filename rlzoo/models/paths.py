@@ -64,6 +64,16 @@ def training_settings(path: Path) -> Mapping[str, Any]:
     return {}
 
 
+def run_of_weights(path: str, init_from: str | None) -> Path | None:
+    """Returns the directory of the run that saved a checkpoint, or else a model, if it has one."""
+    weights = Path(init_from or path).expanduser().resolve()
+    is_export = weights.name in ("policy", "adapter")
+    if init_from is None and not is_export:
+        return None
+    folder = weights.parent if is_export else weights.parent.parent
+    return folder if (folder / "config.yaml").is_file() else None
+
+
 def no_tokenizer(source: str) -> UserError:
     return UserError(
         f"{source} has missing or incomplete tokenizer files. Copy tokenizer.json and"

@@ -84,6 +84,40 @@ def test_fully_trained_suite_says_so(run, tmp_path):
     assert "all questions are in the training data" in output
 
 
+def test_second_stage_counts_the_questions_of_the_first_as_trained(run, tmp_path):
+    data = write(tmp_path / "second.jsonl", dict.fromkeys(range(20, 28), "1"))
+    settings = {"val_path": str(run.parent / "val.jsonl"), "report": False, "val_every": 0}
+    sizes = {"max_responses": 16, "responses_per_step": 16, "max_response_tokens": 4}
+    with warm.process_kept():
+        second = rlzoo.train(
+            model=f"{run}/policy", data=str(data), run_dir=tmp_path / "second", **sizes, **settings
+        )
+    suite = write(tmp_path / "mine.jsonl", dict.fromkeys([0, 20, 40], "1"))
+    folder = tmp_path / "evaluation"
+    evaluations.passed(f"model={second.path}", f"eval={suite}", *GREEDY, f"run_dir={folder}")
+    assert read_figures(folder)["file"]["trained_questions"] == 2
+
+
+class Maze:
+    def reset(self, **row):
+        pass
+
+    def walk(self) -> str:
+        """Takes a step."""
+        return "a corridor"
+
+    def get_reward(self):
+        return 1.0
+
+
+def test_chosen_environment_grades_with_its_reward(tmp_path):
+    suite = write(tmp_path / "mine.jsonl", {1: "-1", 2: "-2"})
+    folder = tmp_path / "evaluation"
+    settings = f"environment={__name__}.Maze", f"eval={suite}", f"run_dir={folder}"
+    evaluations.passed("model=tiny", *settings, *GREEDY)
+    assert read_figures(folder)["file"]["avg_at_1"]["value"] == 1
+
+
 def test_reward_that_may_not_be_loaded_stops(run, tmp_path):
     suite = f"eval={run.parent / 'val.jsonl'}"
     outcome = evaluations.run(f"model={run}", suite, "untrusted=true", f"run_dir={tmp_path}")
