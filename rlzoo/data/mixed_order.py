@@ -33,8 +33,11 @@ def source_shares(sources: SourceIndex, weights: Weights) -> dict[str, float]:
     if weights and weights.keys() != sizes.keys():
         empty = [name for name in weights if name not in sizes]
         missing = [name for name in sizes if name not in weights]
+        reason = "datamodule.on_overlap and on_too_long may exclude some"
         problem = (
-            f"{empty[0]!r} has no training prompts" if empty else f"{missing[0]!r} has no weight"
+            f"{empty[0]!r} has no training prompts ({reason})"
+            if empty
+            else f"{missing[0]!r} has no weight"
         )
         raise UserError(
             f"Source {problem}. Give data.weights one weight for each source with training prompts:"
