@@ -386,7 +386,7 @@
 - ["an outage loses the trained step", "ErrorExit.handle", "self._try_to_save(step, checkpoint, trainer)", "pass", "tests/loop/test_stops.py -k outage-reward-on_policy-auto"]
 - [a run leaves its log handlers to the program, restored_process, "logger.handlers[:] = handlers", pass, tests/api/test_library_use.py]
 - [weights alone are resumed exactly, resume.check_resume, exact and state.get(WEIGHTS_ALONE), "False", tests/config/assembly/test_sizes.py]
-- [a run directory is taken for a damaged checkpoint, locate_checkpoint, "(path / 'checkpoints').is_dir()", "False", tests/loop/test_ends.py]
+- [a run directory is taken for a damaged checkpoint, named_checkpoints, "(path / 'checkpoints').is_dir()", "False", tests/loop/test_ends.py]
 - [an install from git has no commit, installed_commit, '"rlzoo-llm"', '"rlzoo"', tests/launch/test_run_description.py]
 - [the engine of every rank is built on the first GPU, use_own_gpu, "torch.cuda.set_device(cluster_plugins()[0].local_rank())", pass, tests/simulated_gpu/test_runs.py -k two_gpus]
 - [a run constructs its algorithm again, train_in, "build(cfg, resolved.algo, resolved.sampler)", "build(cfg)", tests/config/assembly/test_constructions.py]
