@@ -138,7 +138,7 @@ def resolve_template(
         if template.only_with_answer and not asks_for_answers():
             values |= NO_TEXTS
     else:
-        if CLASS_NAME in trained and written["_target_"] == DEFAULT_CLASS:
+        if trained.get(CLASS_NAME) and written["_target_"] == DEFAULT_CLASS:
             raise UserError(
                 f"The model was trained with the template class {trained[CLASS_NAME]}, and rlzoo"
                 " imports no class that a model's files name. To use it, set"

@@ -167,11 +167,11 @@ def test_what_is_too_long_is_refused_or_dropped_with_a_count(caplog):
     with pytest.raises(
         UserError, match="Example 1 of the corpus has 6 prompt tokens.*max_prompt_tok"
     ):
-        data_of(texts, **limits).setup("fit")
+        data_of(texts, on_too_long="error", **limits).setup("fit")
     with pytest.raises(
         UserError, match="Example 0 .* a solution of 9 tokens.*max_response_tokens=8"
     ):
-        data_of(texts[2:], **limits).setup("fit")
+        data_of(texts[2:], on_too_long="error", **limits).setup("fit")
     data = data_of(texts, on_too_long="drop", **limits)
     data.setup("fit")
     assert data.corpus == texts[:1] and "Dropped 2 of 3 examples" in caplog.text
@@ -329,7 +329,7 @@ class Endless(Sequence):
 
 @pytest.mark.slow
 def test_endless_corpus_is_read_lazily():
-    data = data_of(Endless(), max_prompt_tokens=64, max_response_tokens=32)
+    data = data_of(Endless(), max_prompt_tokens=64, max_response_tokens=32, on_too_long="error")
     data.setup("fit")
     assert data.fingerprint()["corpus"]["count"] == 10**9
     data.update([data.corpus[i] for i in range(4)], 99)
