@@ -19,7 +19,6 @@ from rlzoo.logs.part_settings import PartSetting, part_settings
 from rlzoo.logs.run_settings import latest_settings, resume_files
 from rlzoo.logs.scores import AGENT
 from rlzoo.models.stored_paths import RunLocation
-from rlzoo.records import local
 from rlzoo.rewards.incentives.analysis import (
     CAUTION,
     Analysis,
@@ -38,7 +37,7 @@ from rlzoo.utils.plain_values import leaves, value_at
 MAX_SHOWN = 400
 # Matches the import path of an object that exists only in the user's script. A run whose config has
 # such a path cannot be repeated from the command line.
-IN_PROGRAM = re.compile(rf"(?<![\w./])({re.escape(local.__name__)}|__main__)\.")
+IN_PROGRAM = re.compile(r"(?<![\w./])(rlzoo\.records\.local|__main__)\.")
 
 
 @dataclass(frozen=True, repr=False)
