@@ -104,7 +104,7 @@ def resolve(
         add_settings(model_node, {"lora": lora})
     starts_run = resumed is None and assumptions is None
     model, size = resolve_data(cfg, given, resumed, assumptions, checks_limits=starts_run)
-    resolve_schedule(cfg, resumed, is_dry_run=assumptions is not None)
+    resolve_schedule(cfg, is_dry_run=assumptions is not None)
     # A user's own training code gives a `PlainTraining`. Its settings have no `algo` node, so the
     # steps below read only the members of a `Trainee` from it.
     algo = cast("PolicyAlgorithm | None", given.algo)

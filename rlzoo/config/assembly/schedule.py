@@ -1,29 +1,25 @@
 """Resolves `${updates:FRACTION}`, with which a learning-rate schedule follows the run's length."""
 
 import math
-from collections.abc import Mapping
-from typing import Any
 
 from rlzoo.config.placeholders import expected_length, is_supervised, placeholder_arguments
 from rlzoo.config.settings import Settings
 from rlzoo.errors import UserError
-from rlzoo.utils.plain_values import value_at
 
 
-def resolve_schedule(cfg: Settings, resumed: Mapping[str, Any] | None, is_dry_run: bool) -> None:
+def resolve_schedule(cfg: Settings, is_dry_run: bool) -> None:
     """Replaces `${updates:FRACTION}` in `algo.scheduler` with that fraction of the run's updates.
 
+    So a resume with another limit changes the schedule, and needs `resume=weights`.
+
     Args:
-        resumed: the configuration in the checkpoint. A resumed run keeps its schedule.
         is_dry_run: whether the run's length may be unknown because the data has not been read.
     """
     node = (cfg.get("algo") or {}).get("scheduler")
     if not isinstance(node, Settings):
         return
     for key, fraction in placeholder_arguments(node, "updates").items():
-        if (before := value_at(resumed or {}, f"algo.scheduler.{key}")) is not None:
-            node[key] = before
-        elif (updates := count_updates(cfg)) is not None:
+        if (updates := count_updates(cfg)) is not None:
             node[key] = math.ceil(float(fraction) * updates)
         elif not is_dry_run:
             raise UserError(
