@@ -200,7 +200,7 @@ def gather_masks(
     The ranks exchange one microbatch per round. An exchange makes several copies, and the masks of
     a step can take gigabytes.
     """
-    gathered = {}
+    gathered: dict[Entry, SamplingMask] = {}
     for _ in range(num_rounds):
         masks = microbatch_masks.pop() if microbatch_masks else {}
         ids = PackedScores.of({entry: mask.ids for entry, mask in masks.items()})

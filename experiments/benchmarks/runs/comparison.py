@@ -22,7 +22,7 @@ SPEED = 1.5  # of the variant that learns faster
 
 
 def expected_scores(speed: float = 1.0) -> np.ndarray:
-    return 0.3 + 0.4 * (1 - np.exp(-1.5 * speed * PROGRESS))
+    return np.asarray(0.3 + 0.4 * (1 - np.exp(-1.5 * speed * PROGRESS)))
 
 
 def generated_rows(rng: np.random.Generator, seeds: int, variants: list[np.ndarray]) -> list[Row]:

@@ -136,7 +136,7 @@ class Worker:
 
     def ready(self) -> dict[str, Any]:
         """Waits for the first gate; facts of the worker."""
-        self.facts = self.read_message()["ready"]
+        self.facts = dict(self.read_message()["ready"])
         return self.facts
 
     def step(self) -> None:

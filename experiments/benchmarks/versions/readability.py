@@ -71,9 +71,9 @@ def functions_of_a_step() -> dict[Path, set[int]]:
         if event == "call" and is_ours and frame.f_code.co_name != "find_spec":  # of an import
             calls[Path(frame.f_code.co_filename)].add(frame.f_code.co_firstlineno)
 
-    def traced_updates(self: Any, stream: Any) -> Any:
+    def traced_updates(self: Any) -> Any:
         sys.setprofile(record)
-        yield from updates(self, stream)
+        yield from updates(self)
 
     def traced_end(self: Any, trainer: Any) -> None:
         sys.setprofile(None)

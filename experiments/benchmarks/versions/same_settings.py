@@ -82,8 +82,8 @@ def checked_settings(command: str, *arguments: str) -> Outcome:
     """Returns the settings that a command starts with, by dotted key."""
     from omegaconf import OmegaConf
 
-    from rlzoo.api.train import configured_by
     from rlzoo.cli.evaluate import command_overrides, configuration
+    from rlzoo.config.python_overrides import configured_by
     from rlzoo.launch.inputs import check_start
     from rlzoo.launch.preflight import warn_unused
     from rlzoo.run import expand_arguments

@@ -61,16 +61,18 @@ class Command:
         self["datamodule.top_p"] = top_p
         if Truncation.of(top_k, top_p) is None:
             return
-        setting = ("top_p", top_p) if top_p < 1 else ("top_k", top_k)
+        name, value = ("top_p", top_p) if top_p < 1 else ("top_k", top_k)
         if not has_masks:
             self.differs(
-                *setting,
+                name,
+                value,
                 "log-probs are normalized over the tokens that could have been sampled, not over"
                 " the full vocabulary. This removes a bias of the gradient.",
             )
         if not top_k:
             self.differs(
-                *setting,
+                name,
+                value,
                 f"training also uses `top_k={IMPLIED_TOP_K}`, unless you set a larger `top_k`.",
             )
         if self.settings.get("datamodule.max_staleness"):
