@@ -202,7 +202,8 @@ def open_process(pid: int) -> int | None:
     """
     if IS_LINUX:
         with suppress(OSError):
-            return pidfd_open(pid)
+            descriptor: int = pidfd_open(pid)
+            return descriptor
     return None
 
 
