@@ -162,7 +162,7 @@
 - [decimal commas are thousands, convert_commas, "separator == ';'", "False", tests/data/test_files.py]
 - [the first of two conflicting answers is kept, scan_table, "is_new &= ~is_disputed", pass, tests/data/test_bad_rows.py]
 - ["damaged LaTeX goes to training unseen", warn_of_damage, "[match[0] for match in examples if match]", "[]", tests/data/test_inspection.py]
-- ["overlap is told by id", overlap.is_held_out, "np.isin(index.questions, other.questions)", "np.isin(index.ids, other.ids)", tests/data/test_overlap.py]
+- ["overlap is told by id", overlap.is_held_out, "np.isin(index.questions, other.questions)", "np.isin(index.ids, other.ids)", tests/data/test_held_out_overlap.py]
 - ["ranks may read other files", check_same_on_ranks, "[rank for rank, value in enumerate(digests) if value != digests[0]]", "[]", tests/data/test_leaks.py]
 - [a template leaves the question out, missing_part, "role != 'assistant'", "False", tests/data/test_templates.py]
 - [weights of sources are ignored, source_shares, weights or sizes, sizes, tests/data/test_mixture.py]
