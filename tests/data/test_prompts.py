@@ -415,7 +415,7 @@ def test_supervised_rows_without_a_solution_are_bad_rows(
     assert len(FilePrompts(str(path), val_fraction=0).load("train")) == 4
     for on_bad_row in ("error", "skip"):
         source = FilePrompts(str(path), val_path=str(path), on_bad_row=on_bad_row)
-        data = SFTDataModule(source, load_tokenizer("tiny"), batch_size=1)
+        data = SFTDataModule(source, load_tokenizer("tiny"), batch_size=1, on_overlap="warn")
         if on_bad_row == "error":
             with pytest.raises(UserError, match="line 3: column 'solution' .* has no text.*on_bad"):
                 data.setup("fit")

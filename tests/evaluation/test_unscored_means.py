@@ -131,8 +131,10 @@ def test_validation_names_what_it_leaves_out_and_has_no_score_beyond_the_limit(c
     def validate(*groups):
         caplog.clear()
         rollouts = with_outcomes(groups)
-        reward = SimpleNamespace(max_unverifiable=0.5)
+        parts = {"accuracy": SimpleNamespace(function=None)}
+        reward = SimpleNamespace(max_unverifiable=0.5, parts=parts, verdict="accuracy")
         generator = SimpleNamespace(generate=lambda *_, params: rollouts, reward=reward)
+        generator.environment = SimpleNamespace(may_give_reward=True)  # no reference to check
         data = SimpleNamespace(
             val_params=None, val_responses=K, val_prompts=rollouts.prompts, rollout_step=0
         )

@@ -16,7 +16,6 @@ NOT_RUN = {  # a part of each example, and the reason
     "pip install flash-linear": "It installs packages.",
     "make gpu-check REQ": "It installs packages. simulated_gpu/test_gpu_items.py runs its items.",
     "agent=harbor_agent": "It needs Docker. `make test-integrations` runs its agent.",
-    "from trl import": "It is TRL's program, which the page translates.",
 }
 UNSOLVED = "data=train.parquet"  # the stand-ins guess none of its answers
 BLOCKS = {str(page.relative_to(ROOT)): read_blocks(page) for page in PAGES}
