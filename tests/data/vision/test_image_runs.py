@@ -135,7 +135,7 @@ def test_trained_model_answers_and_is_evaluated_on_images(qwen_run, rows):
     assert run.generate(chats, max_new_tokens=8)[0] == answers[0]
     with warm.process_kept():
         table = run.evaluate(rows, k=1, max_response_tokens=2)
-    assert table["questions"].tolist() == [12]
+    assert table["questions"].tolist() == [2]  # the other ten were trained on
 
 
 def test_report_shows_the_images(qwen_run):
