@@ -126,7 +126,7 @@ def describe_stuck(calls: list[WatchedCall]) -> str:
         f"\nError: {' '.join(dict.fromkeys(sentences))} The call cannot be interrupted, so rlzoo"
         " is killing this process. A response may have caused a huge computation, such as"
         " 9**9**99. Check the size of the input first, or compute in a subprocess with a timeout."
-        " If the call is just slow, raise reward.parts.NAME.seconds or environment.seconds."
+        " If the call is just slow, raise the reward part's `seconds` or environment.seconds."
     )
 
 

@@ -23,6 +23,7 @@ PRESETS = {  # settings in which a file differs from its class on purpose
     "callbacks/sft": {"monitor"},  # algo=sft measures no accuracy
     "curate/between": {"low", "high"},  # a choice of rows; the function alone excludes none
     "curate/pass_rate": {"at_least", "at_most"},
+    "datamodule/rollouts": {"end_of_turn"},  # None means the same, or a resumed run's value
     "evaluate": {"dtype"},  # follows the device
     "logger/tensorboard": {"name", "version"},  # of a run directory, which has one run
     "model/hf": {"gradient_checkpointing"},  # follows the memory forecast

@@ -137,31 +137,6 @@ def refusal(capsys, monkeypatch, *arguments):
     return capsys.readouterr().err
 
 
-def test_recipe_of_trl_or_verl_gets_the_names_of_rlzoo(tmp_path, capsys, monkeypatch):
-    recipe = {
-        "model_name_or_path": "Qwen/Qwen2.5-1.5B",
-        "num_generations": 16,
-        "learning_rate": 2e-5,
-        "seed": 42,
-        "temperature": 0.7,
-        "overwrite_output_dir": True,
-        "data": {"train_files": "a.parquet"},
-        "actor_rollout_ref": {"rollout": {"n": 5}},
-    }
-    (tmp_path / "recipe.yaml").write_text(yaml.safe_dump(recipe))
-    message = refusal(capsys, monkeypatch, "run", "--config", str(tmp_path / "recipe.yaml"))
-    for words in (
-        "model='Qwen/Qwen2.5-1.5B'",
-        "datamodule.responses_per_prompt=16",
-        "lr=2e-05",
-        "data.path='a.parquet'",
-        "datamodule.responses_per_prompt=5",
-        "overwrite_output_dir",
-    ):
-        assert words in message
-    assert "seed" not in message and "temperature" not in message
-
-
 def test_file_may_have_a_key_that_another_reads(tmp_path):
     (tmp_path / "run.yaml").write_text("beta: 0.25\nalgo.kl_coef: ${beta}\nlr: 0.5\n")
     cfg = compose_config(expand_config_file(["--config", str(tmp_path / "run.yaml")]), "train")

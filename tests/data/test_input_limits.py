@@ -250,7 +250,7 @@ def test_huge_text_within_its_limit_is_not_cut(tokenized):
 def test_huge_example_is_not_tokenized_whole(tmp_path, tokenized, column, cause):
     rows = [row | {"solution": "Add."} for row in make_rows()]
     (tmp_path / "val").mkdir()
-    val_path = write(tmp_path / "val", "jsonl", rows[:1])
+    val_path = write(tmp_path / "val", "jsonl", [rows[0] | {"question": "Held out?"}])
     rows[2][column] = "a word " * 9000
     path = write(tmp_path, "jsonl", rows)
     with pytest.raises(UserError, match=f"line 3: Example 2 of the corpus has {cause}"):

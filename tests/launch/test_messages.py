@@ -49,6 +49,7 @@ NOT_SETTINGS = {  # `name=value` of something else
         "script",
         "max_new_tokens",
         "return_full_text",
+        "needs_forward",
     ),  # arguments of Python functions
     *("srcdoc", "width", "height", "style"),  # of HTML
     *("reward.parts.short", "reward.parts.short.weight"),  # that `rlzoo init` creates
@@ -168,7 +169,7 @@ def test_settings_in_messages_exist_in_the_printing_command():
     roots = {key.partition(".")[0] for key in keys if "." in key}
     unknown = []
     for module, text in sentences():
-        if module == "compatibility/settings.py":  # which names old settings
+        if module.startswith("config/translation/"):  # which names the settings of TRL and verl
             continue
         command = command_of(module, text)
         for name, value in SETTING.findall(without_calls(text)):

@@ -208,7 +208,7 @@ def translate_optimizer(recipe: Recipe, command: Command) -> None:
         command["+algo.optimizer.eps"] = recipe.number("adam_epsilon")
     optimizer = str(recipe.get("optim") or "adamw_torch")
     if not optimizer.startswith("adamw_torch") or optimizer.endswith("bit"):
-        command.differs("optim", optimizer, "the command uses AdamW. See docs/settings.md.")
+        command.differs("optim", optimizer, "the command uses AdamW.")
     epochs = recipe.number("num_train_epochs")
     length = int(recipe.number("max_steps")) if recipe.number("max_steps") > 0 else None
     if length:

@@ -284,7 +284,7 @@ def translate_engine(recipe: Recipe, command: Command) -> None:
         command.differs(
             "trainer.v1.trainer_mode",
             mode,
-            "a colocated engine generates one step ahead. See docs/asynchronous.md.",
+            "a colocated engine generates one step ahead.",
         )
     else:
         recipe.skip("trainer.v1.*")
