@@ -357,6 +357,7 @@ def suite_generators(
         if key != "reward":
             reward = stack.enter_context(closing(as_reward(OmegaConf.select(cfg, key))))
         prompts = [prompt for name in suites if keys[name] == key for prompt in suites[name]]
+        find_sparse_columns(reward, prompts)
         by_key[key] = replace(generator, reward=reward, answers_to_check=prompts, held_out=prompts)
         by_key[key].check_reward()
     return {name: by_key[key] for name, key in keys.items()}

@@ -53,7 +53,7 @@ class Failing:
 
     def unscored(self, texts: list[str]) -> list[bool]:
         fails = [text[0] == "3" for text in texts]
-        loses_group = self.by_group and self.failure in ("outage", "error")
+        loses_group = self.by_group and self.failure == "outage"
         return [any(fails)] * len(texts) if loses_group else fails
 
 
