@@ -687,7 +687,7 @@
 - [a resume under FSDP has a step of an unused Adam, FSDP.load_checkpoint, optimizer.state.clear(), pass, tests/strategies/test_fsdp_optimizer.py]
 - [a critic's head stays in float32 under ZeRO-3, deepspeed.match_sharded_dtype, sharded is None, "True", tests/simulated_gpu/test_bfloat16_norms.py]
 - [an edit of the policy reaches the reference and other ranks, map_object, "torch.UntypedStorage.from_file(str(path), shared=False, nbytes=path.stat().st_size)", "torch.UntypedStorage.from_file(str(path), shared=True, nbytes=path.stat().st_size)", tests/strategies/test_shared_loading.py -k loader]
-- [FSDP moves a whole model to the GPU, FSDP.setup, "module.children()", "module.to(self.root_device).children()", tests/simulated_gpu/test_fsdp_loading.py]
+- [FSDP moves a whole model to the GPU, FSDP.setup, "shard(inner_model(model), mesh, policy, self.root_device, trained_dtype)", "shard(inner_model(model).to(self.root_device), mesh, policy, self.root_device, trained_dtype)", tests/simulated_gpu/test_fsdp_loading.py]
 - [one clip for all groups under DeepSpeed, GroupUpdates.checked_norms, norm + 1e-06, max(own_norms.values()) + 1e-06, "tests/strategies/test_steps.py::test_two_ranks_make_the_update_of_one_process[zero3-algo=ppo,parts=2,clip=0.05]"]
 - [an empty update is made under DeepSpeed, GroupUpdates.checked_norms, "subgroup_norms = [math.inf]", pass, "tests/strategies/test_steps.py::test_two_ranks_make_the_update_of_one_process[zero3-algo=raft,rights=0,decay=True,rejected=drop]"]
 - [the actor moves in the warm-up under DeepSpeed, GroupUpdates.clipped_step, name in self.module.frozen_groups, "False", "tests/strategies/test_steps.py::test_two_ranks_make_the_update_of_one_process[zero3-algo=ppo,critic_warmup=99]"]
