@@ -87,7 +87,8 @@ class PolicyGradient(LightningModule):
 
     def validation_step(self, rollouts: Rollouts, batch_idx: int) -> None:
         accuracy = rollouts.correct.float().mean()
-        self.log("val/accuracy", accuracy, batch_size=len(rollouts), sync_dist=True)
+        # With sync_dist on GPUs, log a number: NCCL can't reduce a tensor that is on the CPU.
+        self.log("val/accuracy", float(accuracy), batch_size=len(rollouts), sync_dist=True)
 
     def configure_optimizers(self) -> torch.optim.Optimizer:
         return torch.optim.AdamW(self.parameters(), lr=LEARNING_RATE)
