@@ -38,11 +38,17 @@ class Scores(NamedTuple):
 
 
 class QuestionLabels(NamedTuple):
-    """The ids of the questions that a benchmark's main score leaves out, by the reason."""
+    """The ids of the questions that a benchmark's main score leaves out, by the reason.
 
-    trained: Collection[str] = ()  # in the model's training data
-    unreadable: Collection[str] = ()  # with a reference answer that the reward cannot read
-    voted: Collection[str] = ()  # without a reference answer, and graded by a majority vote
+    Attributes:
+        trained: the questions that are in the model's training data.
+        unreadable: the questions whose reference answer the reward cannot read.
+        voted: the questions without a reference answer, which a majority vote has graded.
+    """
+
+    trained: Collection[str] = ()
+    unreadable: Collection[str] = ()
+    voted: Collection[str] = ()
 
     def with_reference(self, ids: Iterable[str]) -> list[str]:
         return without(ids, [*self.unreadable, *self.voted])

@@ -3,8 +3,10 @@
 import ctypes
 import os
 
-MFD_CLOEXEC = 1  # from linux/memfd.h
-SYS_PIDFD_OPEN = 434  # the same on x86-64 and Arm
+# This flag from linux/memfd.h closes the descriptor when the process executes another program.
+MFD_CLOEXEC = 1
+# The system call has this number on both x86-64 and Arm. Older versions of glibc have no wrapper.
+SYS_PIDFD_OPEN = 434
 
 libc = ctypes.CDLL(None, use_errno=True)
 
