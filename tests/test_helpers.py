@@ -1,7 +1,8 @@
-"""Tests of helpers/memoized.py and helpers/disk_space.py."""
+"""Tests of helpers/memoized.py and helpers/disk_space.py, and of the names of test files."""
 
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -62,3 +63,11 @@ def test_only_a_failing_test_keeps_its_files(tmp_path):
     assert not any((tmp_path / "out" / "test_write_True_0").iterdir())
     assert (tmp_path / "out" / "test_write_False_0" / "run" / "weights").exists()
     assert (tmp_path / "shared" / "model").exists()
+
+
+def test_test_files_have_distinct_module_names():
+    """Outside packages, pytest imports a file by its base name. Two files with one name would only
+    fail when they are collected together, which `make test` doesn't do for slow files."""
+    files = Path(__file__).parent.rglob("test_*.py")
+    names = Counter(file.name for file in files if not file.with_name("__init__.py").exists())
+    assert [name for name, count in names.items() if count > 1] == []

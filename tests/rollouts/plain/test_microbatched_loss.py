@@ -1,4 +1,4 @@
-"""`rlzoo.microbatched_loss` in one process. test_ranks.py has several."""
+"""`rlzoo.microbatched_loss` in one process. test_own_module_ranks.py has several."""
 
 from dataclasses import replace
 from functools import partial
