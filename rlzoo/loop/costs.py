@@ -5,13 +5,11 @@ from dataclasses import dataclass
 
 from lightning import Trainer
 from lightning.pytorch.callbacks import Timer
-from lightning.pytorch.utilities import rank_zero_info
 
 from rlzoo.callbacks.validation import Validation
 from rlzoo.logs.limits import Limits, StepCosts, pilot_reuse, run_length, step_costs
 from rlzoo.logs.progress import ProgressBars, format_duration, format_rows
 from rlzoo.loop.epochs import limited_length
-from rlzoo.loop.prompt_choice import describe_choice
 from rlzoo.loop.trainer_state import get_callbacks
 from rlzoo.rewards.trainer_state import RunLength
 from rlzoo.rollouts.data import RolloutData
@@ -69,27 +67,15 @@ class ExpectedCosts:
             )
 
     def announce(
-        self,
-        trainer: Trainer,
-        bars: ProgressBars,
-        validation: Validation | None,
-        is_extended: bool,
-        has_settings: bool,
+        self, trainer: Trainer, bars: ProgressBars, validation: Validation | None, is_extended: bool
     ) -> None:
-        """Prints the table of costs, and a notice if the sampler favours some prompts.
-
-        See `describe_costs` for `is_extended`, and `describe_choice` for `has_settings`.
-        """
+        """Prints the table of costs. See `describe_costs` for `is_extended`."""
         data = self.data
-        choice = describe_choice(data, has_settings) if trainer.state.fn == "fit" else None
         if not data.replay_files:
             table = describe_costs(
                 data, self.per_epoch, self.limits, validation, is_extended, trainer.max_epochs
             )
-            bars.print_line(f"{table}{choice}\n" if choice else table)
-        # A plain Trainer prints no table, but the user must still learn about the sampler.
-        if choice and not bars.enabled:
-            rank_zero_info(choice)
+            bars.print_line(table)
 
 
 def describe_costs(

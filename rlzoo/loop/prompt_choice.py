@@ -1,4 +1,4 @@
-"""Reports if a sampler favours some prompts, and counts which prompts are trained on."""
+"""Counts which prompts are trained on, and how often."""
 
 from __future__ import annotations
 
@@ -10,9 +10,6 @@ import numpy as np
 from rlzoo.data.lazy import LazyPrompts, hash_id
 from rlzoo.data.mixed_order import MixedOrder
 from rlzoo.logs.prompt_counts import NO_SOURCE, DataShape, PromptCounts
-from rlzoo.samplers.base import Sampler, callback_sampler
-from rlzoo.samplers.hook_results import checked_bounds
-from rlzoo.utils.overriding import overrides
 
 if TYPE_CHECKING:
     from rlzoo.rollouts.data import RolloutData
@@ -21,46 +18,6 @@ if TYPE_CHECKING:
 # Matches the suffix, as in ID#2, that `rlzoo.data.order.number_repeats` gives a repeated
 # prompt.
 REPEAT_NUMBER = re.compile(r"#\d+$")
-
-
-def chooses_prompts(sampler: Sampler, num_prompts: int, num_responses: int) -> bool:
-    """Returns whether the sampler may leave some prompts out of training.
-
-    The attribute `Sampler.chooses_prompts` decides if it is set. Otherwise the answer is inferred
-    from `replaces`, `max_oversampling` and the hooks that the sampler overrides.
-    """
-    if sampler.chooses_prompts is not None:
-        return sampler.chooses_prompts
-    if sampler.replaces or sampler.max_oversampling > 1:
-        return True
-    if any(overrides(sampler, hook) for hook in ("choose", "keep", "weigh")):
-        return True
-    if not overrides(sampler, "allocate"):
-        return False
-    if not overrides(sampler, "bounds"):
-        return True
-    return checked_bounds(sampler, num_prompts, num_responses)[0] == 0
-
-
-def describe_choice(data: RolloutData, has_settings: bool) -> str | None:
-    """Returns the start-up notice for a sampler that may leave out prompts, or else None.
-
-    Args:
-        has_settings: True for `rlzoo run` and `rlzoo.train`, False for a plain Trainer.
-    """
-    sizes = data.prompts_per_allocation, data.responses_per_allocation
-    if data.replay_files or not chooses_prompts(data.sampler, *sizes):
-        return None
-    if has_settings:
-        uniform = "sampler=uniform"
-    elif callback_sampler(data.trainer) is not None:
-        uniform = "rlzoo.samplers.Uniform() instead in the callbacks"
-    else:
-        uniform = 'RolloutDataModule(sampler="uniform")'
-    return (
-        f"{type(data.sampler).__name__} does not train on all prompts equally. For uniform"
-        f" sampling, use {uniform}."
-    )
 
 
 def count_prompts(counts: PromptCounts, rollouts: Rollouts, data: RolloutData) -> None:

@@ -185,8 +185,7 @@ class RolloutWiring(LoopCallback["RolloutData", "PolicyAlgorithm"]):
         algo = self.algo
         run.generator.reward.run_length = self.costs.run_length(algo.trainer)
         validation = self.validator.validation
-        has_settings = self.recording.is_given
-        self.costs.announce(algo.trainer, run.bars, validation, algo.extends_rollouts, has_settings)
+        self.costs.announce(algo.trainer, run.bars, validation, algo.extends_rollouts)
         self.engine_control.start(self.checks.engine)
         # The dtype of inference servers is known only after the engine has started.
         engine_dtype = capabilities(run.engine).dtype

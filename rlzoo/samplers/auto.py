@@ -12,7 +12,6 @@ from rlzoo.samplers.base import Observation, Uniform
 from rlzoo.samplers.rates import AcceptRateEstimates
 from rlzoo.types import Prompt
 from rlzoo.utils.introspection import checks_arguments
-from rlzoo.utils.overriding import effective_class
 from rlzoo.utils.values import AtLeast1, Positive, ShareAbove0
 
 # A prompt's features are counts of its tokens and token pairs, hashed into this many buckets.
@@ -64,10 +63,6 @@ class Auto(Uniform):
     ) -> None:
         self.pool = pool
         self.power = power
-        # With `pool=1`, every candidate is chosen, so the sampler filters nothing. A subclass may
-        # still filter in other ways.
-        if pool == 1 and effective_class(self) is Auto:
-            self.chooses_prompts = False
         self.difficulty = Difficulty()
         self.memory = AcceptRateEstimates(discount)
         # The probability with which each chosen prompt was selected, by prompt id.

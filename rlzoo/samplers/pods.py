@@ -5,7 +5,6 @@ from rlzoo.errors import UserError
 from rlzoo.samplers.base import Uniform
 from rlzoo.types import Rollouts
 from rlzoo.utils.introspection import checks_arguments
-from rlzoo.utils.overriding import default_hooks
 from rlzoo.utils.values import AtLeast2
 
 
@@ -36,9 +35,6 @@ class PODS(Uniform):
             )
         return least, most
 
-    # `@default_hooks` tells rlzoo that this override does not filter out prompts: every prompt
-    # keeps some responses.
-    @default_hooks
     def keep(self, rollouts: Rollouts) -> Tensor:
         subset = torch.zeros(len(rollouts), dtype=torch.bool)
         for group in range(len(rollouts.prompts)):

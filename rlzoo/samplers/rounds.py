@@ -23,7 +23,6 @@ from rlzoo.samplers.base import (
 from rlzoo.samplers.hook_results import is_done
 from rlzoo.types import Rollouts
 from rlzoo.utils.introspection import checks_arguments
-from rlzoo.utils.overriding import default_hooks
 from rlzoo.utils.values import AtLeast1, AtLeast2
 
 # The sampler estimates the share of groups that have both correct and wrong responses. Its counts
@@ -256,9 +255,6 @@ class ReinforceAda(Sampler):
             return correct > 0
         return min(correct, wrong) >= self.group_size // 2
 
-    # `@default_hooks` tells rlzoo that this override does not filter out prompts: every prompt
-    # keeps some responses.
-    @default_hooks
     def keep(self, rollouts: Rollouts) -> Tensor:
         return balanced_subset(successes(rollouts), rollouts.group_ids, self.group_size)
 

@@ -25,7 +25,6 @@ from rlzoo.evaluation.report.html import budget_data
 from rlzoo.evaluation.report.runs import read_run
 from rlzoo.evaluation.report.steps import verifies_all_sources
 from rlzoo.launch.preflight import max_updates
-from rlzoo.loop.prompt_choice import chooses_prompts
 from rlzoo.loop.replay import restore_step, training_record
 from rlzoo.records import local
 from rlzoo.records.effects import declared_effects
@@ -137,14 +136,12 @@ def test_classes_of_a_function_keep_their_names_apart(name, label, is_object):
 
 @pytest.mark.sweep("rlzoo.samplers.GVM", "rlzoo.samplers.Auto")
 @pytest.mark.parametrize("path", SAMPLERS)
-def test_sampler_has_the_updates_and_the_notice_of_its_parent(path):
+def test_sampler_has_the_updates_of_its_parent(path):
     arguments = inspect.signature(load(path)).parameters
     settings = ["sampler.reuse=false"] * ("reuse" in arguments)
     choices = SAMPLERS[path], copy_of(path)
     configs = (compose_config([f"sampler={x}", *settings], "train") for x in choices)
     assert len({max_updates(cfg, 1, described_sampler(cfg)) for cfg in configs}) == 1
-    pool = {"pool": 1} if "pool" in arguments else {}
-    assert len({chooses_prompts(load(x)(**pool), 8, 64) for x in (path, copy_of(path))}) == 1
 
 
 @pytest.mark.parametrize("path", ALGORITHMS)

@@ -375,7 +375,6 @@
 - [a resumed run repeats the algorithm's warnings, RolloutWiring.on_load_checkpoint, 'state.get("warnings", [])', "[]", tests/loop/test_requirements.py]
 - [a group that the sampler drops counts as trained, prompt_choice.count_prompts, "rollouts.group_ids[rollouts.sampler_mask]", "rollouts.group_ids", tests/samplers/test_prompt_choice.py]
 - [a repeat in a mixture counts as another prompt, id_in_data, "prompt_id if is_in_data else original_id", "prompt_id", tests/samplers/test_prompt_choice.py]
-- [a sampler with budgets of 0 does not say that it chooses prompts, prompt_choice.chooses_prompts, "checked_bounds(sampler, num_prompts, num_responses)[0] == 0", "False", tests/samplers/test_prompt_choice.py]
 - [a run without checkpoints counts as unsaved, run_folder.folder_content, "if own_names(run_dir, RESULTS):\n    return Content.RESULTS", pass, tests/loop/test_run_folders.py -k remains]
 - [inputs stay at the old place of a moved run, RunLocation.find_input, "[] if inner is None else [(self.folder, str(inner))]", "[]", tests/config/test_stored_paths.py -k follow_a_move]
 - [a job script overwrites a finished run, run_folder.folder_content, "if own_names(run_dir, RESULTS):\n    return Content.RESULTS", pass, tests/sequences/test_sequences.py]

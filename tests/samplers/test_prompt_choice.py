@@ -1,4 +1,4 @@
-"""A run says whether its sampler chooses prompts, and counts the prompts that train."""
+"""A run counts the prompts that train."""
 
 import io
 import json
@@ -9,88 +9,19 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-import yaml
-from hydra.utils import get_class
-from lightning import Trainer
 
-import rlzoo
 from rlzoo.data.lazy import as_lazy
 from rlzoo.data.mixed_order import MixedOrder
 from rlzoo.data.order import PromptOrder
 from rlzoo.evaluation.report.html import trained_prompts
 from rlzoo.evaluation.report.runs import Run
 from rlzoo.logs.prompt_counts import DataShape, PromptCounts, describe_prompts, format_share
-from rlzoo.loop.prompt_choice import chooses_prompts, count_prompts, describe_choice
-from rlzoo.samplers import GVM, PODS, Auto, Neyman, Sampler, Uniform
+from rlzoo.loop.prompt_choice import count_prompts
+from rlzoo.samplers import Uniform
 from rlzoo.types import Prompt
-from rlzoo.utils.conf_folder import conf_dir
 from tests.helpers import warm
 from tests.helpers.recorded import recorded_rollouts
-from tests.helpers.toy_runs import varied
 from tests.helpers.trained_prompts import assert_figures, assert_figures_match_files, figures_of
-
-SIZES = (8, 64)  # prompts and responses of an allocation
-CHOOSING = {"auto", "dynamic", "greso", "gvm_paper", "neyman", "speed"}
-NOT_CHOOSING = {"gvm", "knapsack", "pods", "reinforce_ada", "two_rounds", "uniform", "vip"}
-
-
-def shipped_sampler(path):
-    settings = yaml.safe_load(path.read_text())
-    for name in set(settings.pop("defaults", ())) - {"_self_"}:
-        settings = yaml.safe_load(path.with_stem(name).read_text()) | settings
-    settings.pop("seed", None)
-    return get_class(settings.pop("_target_"))(**settings)
-
-
-def test_each_shipped_sampler_chooses_prompts_or_not():
-    files = (conf_dir() / "sampler").glob("*.yaml")
-    actual = {path.stem: chooses_prompts(shipped_sampler(path), *SIZES) for path in files}
-    assert actual == dict.fromkeys(CHOOSING, True) | dict.fromkeys(NOT_CHOOSING, False)
-
-
-def test_settings_decide_whether_a_sampler_chooses():
-    assert not chooses_prompts(Auto(pool=1), *SIZES)
-    assert not chooses_prompts(Neyman(n_min=2), *SIZES)
-    assert chooses_prompts(GVM(unsolved="drop"), *SIZES)
-
-
-@pytest.mark.parametrize("base", [Uniform, PODS, GVM])
-def test_subclass_chooses_by_its_hooks_or_its_declaration(base):
-    def chooses(**members):
-        return chooses_prompts(type("Mine", (base,), members)(), *SIZES)
-
-    def hook(self, *arguments): ...
-
-    assert not chooses(observe=hook)
-    assert chooses(chooses_prompts=True)
-    assert chooses(replaces=True) and chooses(max_oversampling=2)
-    for name in ("choose", "keep", "weigh"):
-        assert chooses(**{name: hook})
-        assert not chooses(**{name: hook}, chooses_prompts=False)
-    for least in (0, 1):
-        assert chooses(allocate=hook, bounds=lambda *_, n=least: (n, 9)) == (least == 0)
-
-
-@pytest.mark.parametrize("base", [Sampler, Uniform])
-def test_own_budgets_without_bounds_may_leave_prompts_out(base):
-    assert chooses_prompts(type("Mine", (base,), {"allocate": lambda *_: []})(), *SIZES)
-
-
-def test_line_names_what_the_caller_would_write():
-    def line(has_settings, callbacks=(), replay_files=()):
-        data = SimpleNamespace(
-            sampler=Auto(),
-            trainer=SimpleNamespace(callbacks=callbacks),
-            replay_files=replay_files,
-            prompts_per_allocation=8,
-            responses_per_allocation=64,
-        )
-        return describe_choice(data, has_settings)
-
-    assert line(True).startswith("Auto does not") and line(True).endswith("use sampler=uniform.")
-    assert 'RolloutDataModule(sampler="uniform")' in line(False)
-    assert "Uniform() instead in the callbacks" in line(False, [Auto()])
-    assert line(True, replay_files=["step_000000.parquet"]) is None
 
 
 def resumed(counts):
@@ -245,28 +176,10 @@ def test_report_shows_only_figures_of_the_last_step(tmp_path):
 
 
 @pytest.mark.slow
-def test_run_prints_the_line_once_and_counts_repeats(tmp_path):
+def test_run_counts_and_prints_repeats(tmp_path):
     options = ("sampler=auto", "limits.max_responses=96", "callbacks.export=null")
     output = warm.passed(tmp_path, *warm.TOY, *options, small=False)
-    assert output.count("For uniform sampling, use sampler=uniform.") == 1
     figures = json.loads((tmp_path / "summary.json").read_text())["prompts"]
     assert figures["total"] == 16 and figures["max_times_trained"] > 1
     assert_figures_match_files(figures, tmp_path)
     assert all(line in output for line in describe_prompts(figures))
-
-
-@pytest.mark.slow
-def test_plain_trainer_prints_the_line_only_when_it_fits(monkeypatch):
-    lines = []
-    monkeypatch.setattr("rlzoo.loop.costs.rank_zero_info", lines.append)
-    sizes = {"num_train": 16, "num_val": 1, "prompts_per_epoch": 2, "max_response_tokens": 4}
-    with warm.process_kept():
-        data = rlzoo.RolloutDataModule(
-            sampler="auto", reward=varied, engine="transformers", **sizes
-        )
-        trainer = Trainer(accelerator="cpu", max_epochs=1, logger=False, enable_checkpointing=False)
-        algo = rlzoo.GRPO("tiny")
-        trainer.fit(algo, datamodule=data)
-        trainer.validate(algo, datamodule=data, verbose=False)
-    (line,) = lines
-    assert line.endswith('RolloutDataModule(sampler="uniform").')

@@ -10,7 +10,7 @@ from lightning import Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.strategies import SingleDeviceStrategy
 
-from rlzoo.algos.base.checkpointing import read_checkpoint
+from rlzoo.algos.base.checkpointing import read_checkpoint, release_checkpoint
 from rlzoo.algos.base.trainer_patches import Method, wrapped_method
 from rlzoo.callbacks.checkpoint_files import remove
 from rlzoo.migration import SCHEMA, SCHEMA_KEY
@@ -32,6 +32,9 @@ def safe_checkpoints(trainer: Trainer, weights_only: bool | None) -> Iterator[No
         if not isinstance(strategy, SingleDeviceStrategy):
             stack.enter_context(
                 wrapped_method(connector, "resume_start", read_checkpoint, trainer, weights_only)
+            )
+            stack.enter_context(
+                wrapped_method(connector, "resume_end", release_checkpoint, trainer)
             )
         if is_sharded(strategy):
             stack.enter_context(wrapped_method(strategy, "save_checkpoint", save_shards, trainer))
