@@ -31,6 +31,9 @@ class Limits:
     max_own_responses: AtLeast1 | None = None
 
 
+NO_LIMITS = Limits()
+
+
 class AddedResponses(NamedTuple):
     """The number and length of the extra responses that `extend_rollouts` generates.
 

@@ -14,6 +14,7 @@ from rlzoo.loop.trainer_state import get_callbacks
 from rlzoo.rewards.trainer_state import RunLength
 from rlzoo.rollouts.data import RolloutData
 from rlzoo.samplers.base import Sampler
+from rlzoo.samplers.step_sizes import largest_step
 
 log = logging.getLogger(__name__)
 
@@ -133,10 +134,16 @@ def describe_costs(
 
 
 def sampler_notes(sampler: Sampler, responses_per_step: int, limits: Limits) -> list[str]:
-    """Returns notes for the table of costs, if the sampler may add or replace prompts.
+    """Returns notes for the table of costs, if the sampler may change the size of a step.
 
-    The table cannot include these prompts, since their number is not known in advance.
+    The table cannot include such changes, since they are not known in advance.
     """
+    if sampler.max_step_ratio is not None:
+        largest = largest_step(sampler, responses_per_step)
+        return [
+            f"The sampler varies the size of a step, up to {largest:,} responses. The numbers above"
+            f" assume {responses_per_step:,} on average."
+        ]
     factor = max(sampler.max_oversampling, sampler.max_rounds if sampler.replaces else 1)
     if factor == 1:
         return []

@@ -87,7 +87,7 @@ class RolloutLoop(RolloutWiring):
             self.complete_row(algo.trainer)
 
     def next_rollouts(self) -> Rollouts:
-        horizon = Horizon(self.run.limits, self.pace.last_step, self.updates_per_step)
+        horizon = Horizon(self.pace.last_step, self.updates_per_step)
         self.run.rollouts = self.stream.next(horizon)
         return self.run.rollouts
 

@@ -129,7 +129,13 @@ class RolloutWiring(LoopCallback["RolloutData", "PolicyAlgorithm"]):
         stream_log = RunLog(run, data, self.step_metrics, self.rollout_log)
         earlier = getattr(self, "stream", None)
         self.stream = RolloutStream(
-            data, run.generator, self.engine_control, stream_log, run.prefetches, run.max_staleness
+            data,
+            run.generator,
+            self.engine_control,
+            stream_log,
+            run.prefetches,
+            run.max_staleness,
+            run.limits,
         )
         self.stream.take_over(earlier)
         run.stream = self.stream

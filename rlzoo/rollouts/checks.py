@@ -23,7 +23,7 @@ def check_data_parts(data: RolloutData) -> None:
     if data.environment is not None:
         check_takes_episodes(data.engine)
     largest_group(data)
-    check_sampler(data, Limits())
+    warn_of_pilots(data, Limits())
     if data.params.truncation is not None:
         problem = (
             f"With {describe_truncation(data)}, your own loss is unbiased only if its log-probs"
@@ -70,12 +70,12 @@ def largest_group(data: RolloutData) -> int:
     prompts = data.prompts_per_allocation
     total = data.responses_per_allocation
     least, most = checked_bounds(data.sampler, prompts, total)
-    if data.replay is None and prompts > 1:
+    if data.replay is None and prompts > 1 and data.sampler.max_step_ratio is None:
         check_choice(data.sampler, least, most, total / prompts)
     return most
 
 
-def check_sampler(data: RolloutData, limits: Limits) -> None:
+def warn_of_pilots(data: RolloutData, limits: Limits) -> None:
     """Warns of biased weights, and if the first pilots alone reach `limits.max_responses`."""
     sampler: Sampler = data.sampler
     if isinstance(sampler, GVM) and not sampler.pilots and sampler.weighting == "unbiased":

@@ -59,6 +59,7 @@ from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.rollouts.position import NUM_CHECKED, BudgetPosition, without_allocation
 from rlzoo.samplers.base import Sampler, Uniform, callback_sampler
 from rlzoo.samplers.hook_results import checked_bounds
+from rlzoo.samplers.step_sizes import check_step_ratio
 from rlzoo.types import Prompt, Rollouts
 from rlzoo.types.truncation import IMPLIED_TOP_K
 from rlzoo.utils.overriding import default_hooks
@@ -198,6 +199,7 @@ class RolloutData(BudgetPosition, lightning.LightningDataModule):
         The numbers of prompts and responses that it plans at a time follow from that.
         """
         self.check_replay(sampler)
+        check_step_ratio(sampler)
         self.sampler = sampler
         responses_per_prompt = self.responses_per_prompt
         steps = allocation_steps(sampler, self.refresh_every)
@@ -471,7 +473,7 @@ class RolloutData(BudgetPosition, lightning.LightningDataModule):
                 "RolloutDataModule has no state before it is set up. Call state_dict after the"
                 " first step of data.rollouts(policy) or trainer.fit(...)."
             )
-        return {
+        state = {
             SCHEMA_KEY: SCHEMA,
             "rollout_step": self.rollout_step,
             "steps_ahead": self.steps_ahead,
@@ -485,6 +487,9 @@ class RolloutData(BudgetPosition, lightning.LightningDataModule):
             "steps_per_plan": self.steps_per_allocation,
             "allocator": self.sampler.state_dict(),
         }
+        if self.num_empty_steps:
+            state["num_empty_steps"] = self.num_empty_steps
+        return state
 
     def load_state_dict(self, state: dict[str, Any], exact: bool = True) -> None:
         """Restores a `state_dict`, and raises a UserError if the data or its sizes have changed.
@@ -512,6 +517,7 @@ class RolloutData(BudgetPosition, lightning.LightningDataModule):
         self.budgets = state["budgets"]
         self.next_prompt = state["next_prompt"]
         self.drawn = state["drawn"]
+        self.num_empty_steps = state.get("num_empty_steps", 0)
         self.order.load_state_dict(state["shard"])
         # `validate` and `test` use no sampler, so the checkpoint may be from another one.
         if self.is_scoring and state["allocator"].keys() != self.sampler.state_dict().keys():

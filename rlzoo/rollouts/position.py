@@ -13,11 +13,14 @@ from rlzoo.migration.component_states import order_state
 from rlzoo.models.loading import check_prompts, limits_of
 from rlzoo.samplers.base import Sampler
 from rlzoo.samplers.hook_results import checked_num_spare
+from rlzoo.samplers.step_sizes import check_budgets, largest_step
 from rlzoo.types import Prompt
 
 # The number of training prompts whose token ids are checked at startup. The others are checked when
 # they are used.
 NUM_CHECKED = 1024
+# A run ends with an error if its sampler gives this many steps in a row no responses.
+MAX_EMPTY_STEPS = 20
 
 
 def without_allocation(state: dict[str, Any]) -> dict[str, Any]:
@@ -55,6 +58,8 @@ class BudgetPosition:
     # The number of responses handed out for generation since the sampler last chose the group
     # sizes.
     drawn: int = 0
+    # How many of the latest steps in a row a `per_step` sampler has left without responses.
+    num_empty_steps: int = 0
 
     # The following methods choose the prompts for upcoming rollout steps.
 
@@ -96,27 +101,23 @@ class BudgetPosition:
 
     # Setting the number of responses for each prompt
 
+    @property
+    def largest_step(self) -> int:
+        """The most responses that the sampler may allocate to one rollout step."""
+        return largest_step(self.sampler, self.responses_per_step)
+
     def set_budgets(self, budgets: dict[str, int]) -> None:
         """Checks and stores the number of responses that the sampler assigns to each prompt.
 
         This starts a new allocation.
 
         Args:
-            budgets: the number of responses for each of `allocation_prompts`, by its id. They sum
-                to `responses_per_allocation`, or to less if the sampler gives the same prompts
-                several rounds.
+            budgets: the number of responses for each of `allocation_prompts`, by its id.
         """
-        name = type(self.sampler).__name__
         if budgets.keys() != {prompt.id for prompt in self.allocation_prompts()}:
+            name = type(self.sampler).__name__
             raise UserError(f"{name}.allocate must return a budget for each prompt.")
-        total = sum(budgets.values())
-        expected = self.responses_per_allocation
-        has_rounds = self.sampler.max_rounds > 1 and not self.sampler.replaces
-        if min(budgets.values()) < 0 or total > expected or (total < expected and not has_rounds):
-            raise UserError(
-                f"{name}.allocate must return budgets of at least 0 that sum to {expected}. The"
-                f" returned budgets sum to {total}, and the smallest is {min(budgets.values())}."
-            )
+        check_budgets(self.sampler, [*budgets.values()], self.responses_per_allocation)
         self.budgets = dict(budgets)
         self.next_prompt = 0
         # This is 0, unless a resume has dropped an allocation of which some steps had trained.
@@ -154,7 +155,7 @@ class BudgetPosition:
         """
         assert self.budgets is not None, "set_budgets was not called"
         step_of_allocation = self.upcoming_step % self.steps_per_allocation
-        remaining = (step_of_allocation + 1) * self.responses_per_step - self.drawn
+        remaining = (step_of_allocation + 1) * self.largest_step - self.drawn
         budgets = {}
         for prompt in self.allocation_prompts()[self.next_prompt :]:
             if remaining <= 0:
@@ -176,6 +177,21 @@ class BudgetPosition:
         self.steps_ahead += 1
         if self.upcoming_step % self.steps_per_allocation == 0:
             self.budgets = None
+
+    def count_empty_steps(self, num_responses: int) -> None:
+        """Records the size of a generated step. Raises a UserError after too many empty ones.
+
+        Empty steps use no responses, so they would never reach the run's limit. They are not
+        counted if budgets cover several steps, since one large group may then fill all of these.
+        """
+        is_empty = self.sampler.per_step and not num_responses
+        self.num_empty_steps = self.num_empty_steps + 1 if is_empty else 0
+        if self.num_empty_steps >= MAX_EMPTY_STEPS:
+            raise UserError(
+                f"{type(self.sampler).__name__}.allocate gave no prompt a response in"
+                f" {MAX_EMPTY_STEPS} rollout steps in a row, so the run would never end. Make it"
+                " return some positive budgets, even if all prompts are always or never solved."
+            )
 
     def step_drawn(self) -> None:
         """Advances `rollout_step`. Called after a step is generated, before it trains."""

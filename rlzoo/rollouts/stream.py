@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from rlzoo.engines.capabilities import capabilities
 from rlzoo.errors import UserError
-from rlzoo.logs.limits import pilot_reuse
+from rlzoo.logs.limits import NO_LIMITS, Limits, pilot_reuse
 from rlzoo.rollouts.ages import age_columns
 from rlzoo.rollouts.generate import RolloutGenerator, add_further_rounds
 from rlzoo.rollouts.learner import Horizon, Learner, StreamLog
@@ -23,7 +23,7 @@ from rlzoo.rollouts.partial import PartialRollouts
 from rlzoo.rollouts.pilot_buffer import PilotBuffer
 from rlzoo.rollouts.queue import QueuedStep, RolloutQueue, StepState
 from rlzoo.rollouts.step_start import StepStart
-from rlzoo.samplers.base import Observation, budget_table
+from rlzoo.samplers.base import Observation, RunUsage, budget_table
 from rlzoo.samplers.hook_results import checked_budgets, checked_metrics
 from rlzoo.types import Prompt, Rollouts
 from rlzoo.utils.ranks import raise_errors_of_others
@@ -42,6 +42,7 @@ class RolloutStream:
         log: receives metrics, budgets and pilots.
         prefetches: whether the next step is generated while the current one trains.
         max_staleness: how many steps beyond the next one are generated at the same time.
+        limits: the limits that end the run. The sampler reads them, and no step starts beyond them.
 
     Attributes:
         queue: the steps whose prompts have been chosen.
@@ -58,6 +59,7 @@ class RolloutStream:
         log: StreamLog,
         prefetches: bool = False,
         max_staleness: int = 0,
+        limits: Limits = NO_LIMITS,
     ) -> None:
         self.data = data
         self.generator = generator
@@ -65,6 +67,7 @@ class RolloutStream:
         self.learner = learner
         self.log = log
         self.prefetches = prefetches
+        self.limits = limits
         self.queue = RolloutQueue(generator, max_staleness)
         self.partial = PartialRollouts()
         self.pilots = PilotBuffer()
@@ -142,6 +145,7 @@ class RolloutStream:
         """Lets the sampler set the budgets, after generating the pilot rollouts that it needs."""
         data = self.data
         sampler = data.sampler
+        self.update_usage()
         prompts = data.allocation_prompts()
         pilots = self.generate_pilots(prompts) if sampler.pilots else None
         with self.ledger.phase("planning"):
@@ -166,6 +170,7 @@ class RolloutStream:
         # The gradient norms need the engine's GPU memory.
         self.learner.sleep_engine()
         norms = self.learner.gradient_norms(pilots, sampler) if sampler.needs == "norms" else None
+        self.update_usage()
         sampler.observe(Observation.from_rollouts(pilots, norms, pilots=True))
         correct = pilots.correct[pilots.judged] if pilots.judged.any() else pilots.correct
         self.log.add_metrics({"pilot/accept_rate": float(correct.double().mean())})
@@ -192,10 +197,22 @@ class RolloutStream:
             if sampler.max_rounds > 1 and not self.generates_during_updates:
                 # Wake the engine, since another round may follow.
                 self.sync_weights()
+        self.update_usage()
         observation = Observation.from_rollouts(rollouts, norms)
         self.log.add_metrics(checked_metrics(sampler, observation))
         sampler.observe(observation)
         raise_errors_of_others()
+
+    def update_usage(self) -> None:
+        """Tells the sampler how many responses the run has used, and the nearest limit on them."""
+        ledger = self.ledger
+        limits = self.limits
+        usage = RunUsage(ledger.responses + self.queue.num_responses, limits.max_responses)
+        if limits.max_own_responses is not None:
+            # This limit leaves out the responses of `extend_rollouts`, so they raise it here.
+            limit = limits.max_own_responses + ledger.responses - ledger.own_responses
+            usage = usage._replace(max_responses=min(limit, limits.max_responses or limit))
+        self.data.sampler.run_usage = usage
 
     def report_graded(self, rollouts: Rollouts) -> None:
         if on_graded := self.generator.on_graded:
@@ -221,6 +238,7 @@ class RolloutStream:
         pilots = (self.pilots.pieces(data), sum(counts[prompt.id] for prompt in prompts))
         rollouts = add_further_rounds(generator, data, prompts, rollouts, self.observe, *pilots)
         rollouts = self.pilots.add_to(rollouts, prompts, data, generator)
+        data.count_empty_steps(len(rollouts))
         if data.max_staleness:
             self.log.add_metrics(age_columns(rollouts, "staleness"))
         # The engine is free now, so it starts on the next step while this one trains.
@@ -306,8 +324,8 @@ class RolloutStream:
         predicted, and are ignored.
         """
         ledger = self.ledger
-        limits = horizon.limits
-        responses = sum(sum(step.budgets) for step in self.queue.steps)
+        limits = self.limits
+        responses = self.queue.num_responses
         longest = max(self.data.params.max_response_tokens, self.generator.mean_length())
         updates = self.data.steps_ahead * horizon.updates_per_step
         expected = (

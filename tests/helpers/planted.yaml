@@ -641,7 +641,7 @@
 - [a resume forgets how long responses were, RolloutGenerator.load_state_dict, "dict(state['lengths'])", "{}", tests/data/test_lengths.py]
 - [an engine's further values of tokens reach no rollouts, RolloutGenerator.scored_rollouts, "collect_per_token([response.per_token for response in responses], sizes)", "{}", tests/rollouts/test_fields.py -k pilots]
 - [validation is booked as training, RolloutGenerator.sample, "f'sampling/{order.stream}'", "'sampling/train'", tests/logs/test_run_figures.py]
-- [what pilots gave is drawn again, add_further_rounds, data.responses_per_step - num_pilots, data.responses_per_step, tests/rollouts/test_datamodule.py]
+- [what pilots gave is drawn again, add_further_rounds, num_responses = num_pilots, num_responses = 0, tests/rollouts/test_datamodule.py]
 - [more responses repeat the noise of those that are there, RolloutGenerator.request, "range(first + start, first + stop)", "range(start, stop)", tests/evaluation/test_kept.py]
 - [pilots keep the score of their own vote, groups.has_changed, "member.record.group_size != len(group)", "member.record.group_size == 0", tests/rollouts/test_whole_groups.py -k fewer_pilots]
 - [token sample lacks unfinished groups, first_segments, "not group.num_tokens", "i not in open_groups", tests/engines/diagnosis/test_sampling.py -k partial]

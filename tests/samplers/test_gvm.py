@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from rlzoo.errors import UserError
 from rlzoo.logs.limits import Limits
 from rlzoo.loop import prepare_updates
-from rlzoo.rollouts.checks import check_sampler
+from rlzoo.rollouts.checks import warn_of_pilots
 from rlzoo.samplers.base import Observation, Uniform, round_to_total
 from rlzoo.samplers.gvm import GVM, gvm_weights, rates_and_norms, response_weights
 from tests.helpers.recorded import judged, recorded_rollouts
@@ -277,7 +277,7 @@ def test_norms_of_all_visits_are_pooled_and_shrunk_once(average, order, discount
 @pytest.mark.parametrize("weighting", ["unbiased", "per_prompt_mean"])
 def test_unbiased_weights_without_pilots_warn(pilots, weighting, caplog):
     sampler = GVM(pilots=pilots, weighting=weighting)
-    check_sampler(SimpleNamespace(sampler=sampler, prompts_per_allocation=8), Limits())
+    warn_of_pilots(SimpleNamespace(sampler=sampler, prompts_per_allocation=8), Limits())
     assert ("is biased" in caplog.text) == (pilots == 0 and weighting == "unbiased")
 
 

@@ -104,7 +104,8 @@ def resolve(
         add_settings(model_node, {"lora": lora})
     starts_run = resumed is None and assumptions is None
     model, size = resolve_data(cfg, given, resumed, assumptions, checks_limits=starts_run)
-    resolve_schedule(cfg, is_dry_run=assumptions is not None)
+    sampler = described_sampler(cfg, given)
+    resolve_schedule(cfg, is_dry_run=assumptions is not None, sampler=sampler)
     # A user's own training code gives a `PlainTraining`. Its settings have no `algo` node, so the
     # steps below read only the members of a `Trainee` from it.
     algo = cast("PolicyAlgorithm | None", given.algo)
@@ -117,7 +118,6 @@ def resolve(
         algo.policy_source.check_initial_weights()
     if is_limit_automatic and algo.extends_rollouts:
         limit_own_responses(cfg, resumed)
-    sampler = described_sampler(cfg, given)
     given = given._replace(sampler=sampler)
     if prepare is not None:
         prepare(cfg, algo, sampler)

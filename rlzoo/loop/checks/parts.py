@@ -16,7 +16,7 @@ from rlzoo.loop.connection import connect
 from rlzoo.rewards.by_source import trained_rewards
 from rlzoo.rewards.parts import soft_overlong
 from rlzoo.rewards.weighted import WeightedReward
-from rlzoo.rollouts.checks import check_sampler, describe_truncation, largest_group, require_opt_in
+from rlzoo.rollouts.checks import describe_truncation, largest_group, require_opt_in, warn_of_pilots
 from rlzoo.samplers.base import Sampler
 from rlzoo.samplers.rounds import Dynamic
 from rlzoo.utils.overriding import overrides
@@ -66,7 +66,7 @@ def part_checks(
     if data.environment is not None:
         yield partial(check_takes_episodes, data.engine)
     yield partial(check_groups, algo, data)
-    yield partial(check_sampler, data, limits)
+    yield partial(warn_of_pilots, data, limits)
     yield partial(connect, algo, data)
     if data.params.truncation is not None:
         yield partial(check_truncation, algo, data)
@@ -313,6 +313,11 @@ def check_partial_rollouts(
             f"{name} adds responses to a group based on rewards from the same rollout step, but "
             "those rewards may arrive several steps later. Use sampler=auto, uniform, gvm or "
             "dynamic"
+        )
+    elif sampler.max_step_ratio is not None:
+        problem = (
+            f"{name} sets the size of each rollout step (max_step_ratio), but its responses may "
+            "finish in different steps. Use a sampler with steps of a fixed size"
         )
     elif sampler.max_oversampling > 1:
         problem = (

@@ -133,6 +133,11 @@ class PlainSteps:
         stream = self.stream
         with plain_torch_mode(self.learner.device), record_requirements() as requirements:
             rollouts = stream.next(Horizon())
+            # The caller's optimizer would step even without responses, so skip such steps.
+            while not len(rollouts) and stream.data.sampler.max_step_ratio is not None:
+                stream.commit_step()
+                stream.ledger.record_update("empty")
+                rollouts = stream.next(Horizon())
             self.learner.check_step(rollouts)
         if not rollouts.has_verdicts and any(x.name == "verdicts" for x in requirements):
             self.warn_once(
