@@ -16,6 +16,7 @@ PAGES = {
 NOT_GENERATED = (
     "added_responses.md",
     "algorithm_checks.md",
+    "compatibility.md",
     "data_limits.md",
     "layouts.md",
     "logging.md",
