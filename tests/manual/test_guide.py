@@ -50,16 +50,29 @@ def test_make_has_the_targets_of_the_manual():
 
 def test_every_block_of_the_readme_is_run():
     """Its commands are those of make, and tests/api/test_api.py runs each of its programs."""
-    commands, with_pip, _, *programs = read_blocks("README.md")
+    commands, with_pip, _, _, *programs = read_blocks("README.md")
     assert with_pip.code.splitlines()[-1] == f"python -m rlzoo.{FIRST_RUN}"
     assert all(line.startswith("make ") for line in commands.code.splitlines())
     tested = re.findall(r'readme_program\("(.+?)"\)', (ROOT / "tests/api/test_api.py").read_text())
     assert len(programs) == len({*tested})
 
 
+def test_run_on_one_gpu_is_that_of_the_manual():
+    """tests/manual/test_scale.py checks the manual's command."""
+    _, _, one_gpu, *_ = read_blocks("README.md")
+    in_manual, *_ = read_blocks("docs/scale.md")
+    assert {*one_gpu.code.split()} <= {*in_manual.code.split()}
+
+
+def test_readme_installs_deepspeed_for_its_trainer():
+    _, with_pip, *others = read_blocks("README.md")
+    assert any("DeepSpeed(" in block.code for block in others)
+    assert '".[deepspeed]"' in with_pip.code.splitlines()[0]
+
+
 @pytest.mark.slow
 def test_run_on_two_nodes_fits(tmp_path):
-    (block,) = (block for block in read_blocks("README.md") if block.needs_gpu)
+    (block,) = (block for block in read_blocks("README.md") if "torchrun" in block.code)
     settings = block.code.replace("\\\n", " ").partition("rlzoo.run")[2].strip()
     assert "It fits." in Reader(tmp_path).run(f"rlzoo run {settings} plan=h100")
 
