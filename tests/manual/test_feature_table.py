@@ -28,6 +28,7 @@ from rlzoo.models.quantization import check_not_sharded
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rollouts.plain import checks as own_code_checks
 from rlzoo.rollouts.plain import training as own_code
+from rlzoo.samplers.base import Sampler, Uniform
 from rlzoo.types import Prompt
 from rlzoo.utils.targets import build
 from tests.helpers.doc_pages import ROOT
@@ -46,12 +47,20 @@ SIZES = {
 VLLM = capabilities(VLLMEngine)
 SERVERS = capabilities(VLLMServerEngine)
 LORA = {"r": 4}
+
+
+class VaryingSteps(Uniform):
+    per_step = True
+    max_step_ratio = 2.0
+
+
 # The settings of each feature in the table. A feature with several cases must agree in all of them.
 FEATURES: dict[str, list[Settings]] = {
     "`dynamic` with `sampler.oversample=true`": [{"sampler": "dynamic sampler.oversample=true"}],
     "Training on pilot rollouts (`sampler.reuse=true`)": [
         {"sampler": f"{name} sampler.reuse=true"} for name in ("gvm", "neyman")
     ],
+    "A sampler whose steps vary in size (`max_step_ratio`)": [{"sampler": VaryingSteps}],
     "Losses with advantages, such as GRPO, RAFT and PPO": [
         {"algo": algo} for algo in (rlzoo.GRPO, rlzoo.RAFT, rlzoo.PPO)
     ],
@@ -99,6 +108,10 @@ def sampler_node(choice: str) -> Any:
     return compose_node("sampler", name, overrides)
 
 
+def build_sampler(choice: str | type[Sampler]) -> Sampler:
+    return build(sampler_node(choice)) if isinstance(choice, str) else choice()
+
+
 tokenizer = functools.cache(functools.partial(load_tokenizer, "tiny"))
 
 
@@ -106,7 +119,7 @@ def build_data(settings: Settings, allow_truncated_sampling: bool) -> rlzoo.Roll
     data = rlzoo.RolloutDataModule(
         NoPrompts(),
         tokenizer(),
-        build(sampler_node(settings.get("sampler", "uniform"))),
+        build_sampler(settings.get("sampler", "uniform")),
         allow_truncated_sampling=allow_truncated_sampling,
         **SIZES,
         **{name: settings[name] for name in DATA_ARGUMENTS if name in settings},
@@ -178,6 +191,7 @@ def test_cells_agree_with_startup_checks(row):
     assert {column: cells_of(row, column) for column in TABLE[row]} == expected
 
 
+@pytest.mark.heavy
 def test_features_without_a_column_work_together():
     columns = TABLE["LoRA"]
     pairs = itertools.combinations([row for row in TABLE if row not in columns], 2)
