@@ -7,7 +7,7 @@ import json
 import logging
 import os
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 from html import escape
 from pathlib import Path
@@ -22,7 +22,6 @@ from rlzoo.config.repeated import as_overrides
 from rlzoo.errors import UserError
 from rlzoo.logs.run_settings import resume_files
 from rlzoo.logs.shared_settings import shared_settings
-from rlzoo.logs.status import has_ended
 from rlzoo.records import local
 from rlzoo.redaction import without_passwords
 
@@ -118,19 +117,43 @@ class TrainedRun:
 
     @property
     def rollouts(self) -> pd.DataFrame:
-        """The saved rollouts of all steps in `rollouts/`, with one row per response."""
-        from rlzoo.rewards.incentives.files import step_files
+        """All steps and columns of `rollouts/`, with one row per response.
 
-        files = step_files(self.path.absolute()).values()
-        if not files:
-            raise UserError(
-                f"{self.path} has no rollout files. Set rollouts_every=1 in training to save them."
-            )
-        return pd.concat(map(pd.read_parquet, files), ignore_index=True)
+        Each access reads the files again, with all their tokens. For a long run, use
+        `read_rollouts`.
+
+        Raises:
+            UserError: the result can't fit in memory.
+        """
+        from rlzoo.api.saved_rollouts import read_everything
+
+        return read_everything(self.path)
+
+    def read_rollouts(
+        self, steps: int | Iterable[int] | None = None, columns: str | Iterable[str] | None = None
+    ) -> pd.DataFrame:
+        """Reads some steps and columns of `rollouts/`, with one row per response.
+
+        Args:
+            steps: a step, a list of steps or a range; default: all saved steps. Steps count from 0,
+                as in the column `rollout_step`. Negative numbers count back from the last saved
+                step, which is -1. A range skips the steps that were not saved.
+            columns: the columns to read; default: all but those with a value per token, such as
+                `response_ids`. A column has missing values in the steps that lack it.
+
+        Raises:
+            UserError: a step or column does not exist, or the result can't fit in memory.
+        """
+        from rlzoo.api.saved_rollouts import read_selection
+
+        return read_selection(self.path, steps, columns)
 
     @property
     def summary(self) -> dict[str, Any]:
         """The contents of `summary.json`: costs, and first, last and best validation scores."""
+        # Imported lazily: it loads PyTorch, which metrics and rollouts don't need.
+        from rlzoo.logs.status import has_ended
+
         summary: dict[str, Any] = json.loads((self.path / "summary.json").read_text())
         if not has_ended(self.path):
             log.warning(
@@ -172,6 +195,7 @@ class TrainedRun:
             UserError: the run has not exported its latest weights.
         """
         from rlzoo.launch.latest_weights import check_policy_is_latest
+        from rlzoo.logs.status import has_ended
 
         folder = self.path / "policy"
         if not folder.is_dir() and has_ended(self.path):

@@ -1,6 +1,6 @@
 """Reads local Parquet files, whatever characters their paths contain."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pyarrow
@@ -26,3 +26,11 @@ def read_schema(path: str | Path) -> pyarrow.Schema:
 
 def read_metadata(path: str | Path) -> pyarrow.parquet.FileMetaData:
     return pyarrow.parquet.read_metadata(local_path(path))
+
+
+def column_chunks(
+    metadata: pyarrow.parquet.FileMetaData,
+) -> Iterator[pyarrow.parquet.ColumnChunkMetaData]:
+    """Yields the footer's entry for each column of the first row group, then of the next."""
+    for group in map(metadata.row_group, range(metadata.num_row_groups)):
+        yield from map(group.column, range(group.num_columns))

@@ -89,6 +89,7 @@ CALLS: dict[str, Callable[[rlzoo.TrainedRun], object]] = {
     "config": lambda run: run.config,
     "metrics": lambda run: run.metrics,
     "rollouts": lambda run: run.rollouts,
+    "read_rollouts": lambda run: run.read_rollouts(),
     "summary": lambda run: run.summary,
     "policy_path": lambda run: run.policy_path,
     "tokenizer": lambda run: run.tokenizer,

@@ -33,6 +33,8 @@ OPTIONAL = ("advantage", "tool_calls", "turns", "aborted_by", ADDED)
 PART = "reward/"
 # The key in a rollout file's metadata that stores `Rollouts.drop_truncated` as JSON.
 DROP_TRUNCATED = b"drop_truncated"
+# Reading a damaged Parquet file raises one of these errors.
+READ_ERRORS = (OSError, ValueError, TypeError, KeyError, pyarrow.ArrowException)
 
 
 class RunSample(NamedTuple):
@@ -52,7 +54,7 @@ def own_mask(table: pyarrow.Table) -> NDArray[np.bool_]:
     """Returns an [N] mask that is False for responses added by the `extend_rollouts` hook."""
     if ADDED not in table.column_names:
         return np.ones(len(table), bool)
-    return ~np.array(table[ADDED].to_pylist(), bool)
+    return ~np.asarray(table[ADDED].to_numpy(), bool)
 
 
 def spread(count: int) -> list[int]:
@@ -87,9 +89,14 @@ def read_sample(run_dir: Path, drops_truncated: bool = False) -> RunSample:
     for step, path in chosen:
         try:
             sample.groups.extend(read_groups(path, step, 1 / len(chosen), drops_truncated))
-        except OSError, ValueError, TypeError, KeyError, pyarrow.ArrowException:
+        except READ_ERRORS:
             sample.unreadable.append(path.name)
     return sample
+
+
+def sample_columns(names: Sequence[str]) -> list[str]:
+    """Lists the columns that are read from a file with the columns `names`."""
+    return [*REQUIRED, *(x for x in names if x in OPTIONAL or x.startswith(PART))]
 
 
 def read_groups(path: Path, step: int, share: float, drops_truncated: bool) -> list[Group]:
@@ -98,8 +105,8 @@ def read_groups(path: Path, step: int, share: float, drops_truncated: bool) -> l
     Columns with a value for each token are not read.
     """
     with parquet.open_file(path) as file:
-        names = [x for x in file.schema_arrow.names if x in OPTIONAL or x.startswith(PART)]
-        table = file.read([*REQUIRED, *names]).select([*REQUIRED, *names])
+        names = sample_columns(file.schema_arrow.names)
+        table = file.read(names).select(names)
         metadata = file.schema_arrow.metadata or {}
     if DROP_TRUNCATED in metadata:
         drops_truncated = json.loads(metadata[DROP_TRUNCATED])

@@ -16,6 +16,7 @@ from rlzoo.evaluation.report.comparison.results import Result
 from rlzoo.evaluation.scores import suite_folder
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.types import Prompt, Rollouts, Turn
+from rlzoo.utils import parquet
 
 
 def make_results(name: str, *curves: list[float], step_cost: float = 100) -> list[Result]:
@@ -105,3 +106,14 @@ def write_episodes(folder: Path, episodes: Sequence[Sequence[Call]], /, **fields
 def page_data(page: Path) -> dict:
     (packed,) = re.findall(r'id="data">([^<]+)<', page.read_text(encoding="utf-8"))
     return json.loads(gzip.decompress(base64.b64decode(packed)))
+
+
+def damage_column(path: Path, column: str) -> None:
+    """Overwrites the data of one column of a Parquet file, and leaves the rest intact."""
+    content = bytearray(path.read_bytes())
+    for chunk in parquet.column_chunks(parquet.read_metadata(path)):
+        if chunk.path_in_schema.partition(".list.")[0] == column:
+            start = chunk.dictionary_page_offset or chunk.data_page_offset
+            size = chunk.total_compressed_size
+            content[start : start + size] = b"\xff" * size
+    path.write_bytes(content)
