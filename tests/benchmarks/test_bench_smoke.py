@@ -71,6 +71,14 @@ def test_comparison(capsys):
     assert shares["difference_covered"] > 0.5 > shares["equal_p_below_0.05"]
 
 
+@pytest.mark.heavy
+def test_long_runs(capsys):
+    sizes = ("--steps", "4", "--prompts", "2", "--tokens", "8", "--shaped")
+    costs = figures("long_runs", capsys, *sizes)
+    assert [*costs] == ["report", "refresh", "why", "rollouts", "study"]
+    assert 0 < costs["rollouts"]["peak_mb"] < costs["report"]["peak_mb"]
+
+
 def test_sampling(capsys):
     sizes = ("--shape", "1m", "--responses", "16", "--longest", "12", "--repeats", "1")
     found = figures("sampling", capsys, *sizes)
