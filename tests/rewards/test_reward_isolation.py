@@ -19,7 +19,7 @@ from rlzoo.engines.base import Response, Responses, SamplingParams
 from rlzoo.engines.stop_strings import make_stop_strings
 from rlzoo.errors import UserError
 from rlzoo.evaluation.conditions import CONDITIONS
-from rlzoo.evaluation.report.runs import damage
+from rlzoo.evaluation.report.stored_files import stored_file
 from rlzoo.evaluation.responses import changed_column, rescore
 from rlzoo.evaluation.scores import read_columns
 from rlzoo.logs.ledger import Ledger
@@ -284,5 +284,5 @@ def test_responses_are_read_from_a_relative_folder_with_a_colon(tmp_path, monkey
     monkeypatch.chdir(tmp_path)
     path = Path("grpo-12:30/part_0.parquet")
     write_rollouts(path, score(zero, ["42"]), TOKENIZER)
-    assert not damage(path)
+    assert not stored_file(path).damage
     assert len(read_columns(path.parent, "prompt_id")) == 1

@@ -9,8 +9,9 @@ from statistics import median
 from typing import Literal, NamedTuple
 
 from rlzoo.evaluation.report.incentives import explain, find_conflict, validation_noise
-from rlzoo.evaluation.report.runs import READ_BY, Run, damage, numbered_files
+from rlzoo.evaluation.report.runs import READ_BY, Run
 from rlzoo.evaluation.report.steps import column_values, read_own
+from rlzoo.evaluation.report.stored_files import numbered_files, stored_file
 from rlzoo.evaluation.report.thresholds import THRESHOLDS, cut_off_shares
 from rlzoo.evaluation.statistics import wilson_interval
 from rlzoo.learning.auto_lr import (
@@ -69,6 +70,8 @@ def last_early_ends(run: Run) -> EarlyEnds | None:
     if not files:
         return None
     table = read_own(files[-1][1], "verdict", "environment_error", "aborted_by")
+    if table is None:
+        return None
     failures = column_values(table, "environment_error")
     aborts = column_values(table, "aborted_by")
     return count_early_ends(failures, aborts)
@@ -236,15 +239,16 @@ def learning_rate(run: Run) -> Iterator[Finding]:
 def damaged_files(run: Run) -> Iterator[Finding]:
     """Reports the unreadable parquet files in `rollouts/`, `validation/` and `budgets/`.
 
-    The HTML report omits these files.
+    It knows only of damage in what has been read, so it must come after the other readers.
     """
-    files = (run.folder.glob(f"{name}/*.parquet") for name in ("rollouts", "validation", "budgets"))
-    if damaged := [path for paths in files for path in sorted(paths) if damage(path)]:
-        names = ", ".join(f"{path.parent.name}/{path.name}" for path in damaged)
+    folders = (run.folder / name for name in ("rollouts", "validation", "budgets"))
+    files = (stored_file(path) for folder in folders for path in sorted(folder.glob("*.parquet")))
+    if damaged := [file for file in files if file.damage]:
+        names = ", ".join(f"{file.path.parent.name}/{file.path.name}" for file in damaged)
         yield Finding(
             "watch",
             "Some files are corrupted",
-            f"The report omits {names}. First error: {damage(damaged[0])}",
+            f"The report omits what it can't read of {names}. First error: {damaged[0].damage}",
             "Copy them again if this is a copy of the run, and check whether the disk is full.",
             is_cause=False,
         )

@@ -6,6 +6,7 @@ import gzip
 import json
 import math
 import shlex
+from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
@@ -31,17 +32,17 @@ from rlzoo.evaluation.report.responses import rollout_data, rounded
 from rlzoo.evaluation.report.runs import (
     Run,
     differing_settings,
-    numbered_files,
     rank_seconds,
     read_run,
 )
-from rlzoo.evaluation.report.steps import read_groups, read_own
+from rlzoo.evaluation.report.steps import has_verdict, step_groups
+from rlzoo.evaluation.report.stored_files import StoredFile, numbered_files
 from rlzoo.evaluation.statistics import interval_name
 from rlzoo.logs.panels import COST_COLUMNS, COSTS, filled_panels, phase_columns, phase_group
 from rlzoo.logs.prompt_counts import format_share
 from rlzoo.logs.status import read_status
 from rlzoo.migration.results import budget_question
-from rlzoo.utils import parquet
+from rlzoo.rewards.incentives.files import own_mask
 from rlzoo.utils.own_files import write_text
 
 ACCURACIES = ("none correct", "under half correct", "half or more correct", "all correct")
@@ -179,7 +180,6 @@ def run_data(run: Run, page_share: float) -> dict[str, Any]:
         "has_verdicts": run.has_verdicts,
         "status": {"state": status.state, "text": status.describe()},
         "metrics": {name: short_numbers(values) for name, values in run.metrics.items()},
-        "findings": [finding._asdict() for finding in diagnose(run)],
         "incentives": incentive_data(run),
         "seconds": step_seconds(run),
         "ranks": rank_seconds(run.folder),
@@ -188,6 +188,8 @@ def run_data(run: Run, page_share: float) -> dict[str, Any]:
         "budgets": budget_data(run, rollouts["prompts"]),
         "objective": objective_data(run),
         "rollouts": rollouts,
+        # This comes last, since it names the files in which the other entries have found damage.
+        "findings": [finding._asdict() for finding in diagnose(run)],
     }
 
 
@@ -289,59 +291,57 @@ def budget_data(run: Run, prompts: dict[str, Any]) -> dict[str, Any]:
     Args:
         prompts: the entry `prompts` of `rollout_data`, which has the questions by id.
     """
-    allocations = [
-        parquet.read_table(path) for _, path in numbered_files(run.folder / "budgets", "plan")
-    ]
+    allocations = [file for _, file in numbered_files(run.folder / "budgets", "plan")]
+    latest = allocations[-1].read(allocations[-1].columns) if allocations else None
     steps = numbered_files(run.folder / "rollouts")
     data = {
         "steps": [step + 1 for step, _ in steps],
         "calibration": [],
         "by_pass_rate": budgets_by_pass_rate(allocations),
-        "plan": explained_budgets(allocations[-1], prompts) if allocations else [],
+        "plan": [] if latest is None else explained_budgets(latest, prompts),
     }
     if run.has_verdicts:
         return data | accuracy_data(steps, allocations)
-    return data | {"responses": count_by_reward([path for _, path in steps])}
+    return data | {"responses": count_by_reward([file for _, file in steps])}
 
 
-def budgets_by_pass_rate(allocations: Sequence[pyarrow.Table]) -> list[list[float]]:
+def budgets_by_pass_rate(allocations: Sequence[StoredFile]) -> list[list[float]]:
     """Counts the prompts of all steps by estimated pass rate and number of responses.
 
     Each row is [estimated pass rate, budget, number of prompts]. Rates are rounded to 5%.
     """
     counts = Counter[tuple[float, int]]()
-    for allocation in allocations:
-        if "accept_rate" in allocation.column_names:
+    for file in allocations:
+        if "accept_rate" in file.columns:
+            allocation = file.summary
             rates = np.round(20 * allocation["accept_rate"].to_numpy()) / 20
-            counts.update(zip(rates.tolist(), allocation["budget"].to_pylist(), strict=True))
+            budgets = allocation["budget"].to_numpy()
+            counts.update(zip(rates.tolist(), budgets.tolist(), strict=True))
     return sorted([rate, budget, count] for (rate, budget), count in counts.items())
 
 
 def accuracy_data(
-    steps: Sequence[tuple[int, Path]], allocations: Sequence[pyarrow.Table]
+    steps: Sequence[tuple[int, StoredFile]], allocations: Sequence[StoredFile]
 ) -> dict[str, Any]:
     """Counts each step's generated responses by their prompt's accuracy.
 
     It also compares the accuracies that the sampler predicted with the observed ones.
     """
-    # The sampler's predicted pass rates, as {rollout step from which they apply: {prompt id: pass
-    # rate}}.
-    estimates = {
-        allocation["rollout_step"][0].as_py(): dict(
-            zip(
-                allocation["prompt_id"].to_pylist(),
-                allocation["accept_rate"].to_pylist(),
-                strict=True,
-            )
-        )
-        for allocation in allocations
-        if "accept_rate" in allocation.column_names and len(allocation)
+    # Maps the rollout step from which they apply to the allocations that predict pass rates.
+    predictions = {
+        file.summary["rollout_step"][0].as_py(): file
+        for file in allocations
+        if "accept_rate" in file.columns and file.num_rows
     }
+    starts = sorted(predictions)
+    # Consecutive steps often share an allocation, which may cover the whole dataset.
+    pass_rates = functools.lru_cache(maxsize=1)(predicted_pass_rates)
     pairs = []
     responses = np.zeros((len(ACCURACIES), len(steps)), int)
-    for i, (step, path) in enumerate(steps):
-        predicted = estimates.get(max((s for s in estimates if s <= step), default=-1), {})
-        for group in read_groups(path):
+    for i, (step, file) in enumerate(steps):
+        num_started = bisect_right(starts, step)
+        predicted = pass_rates(predictions[starts[num_started - 1]]) if num_started else {}
+        for group in step_groups(file):
             responses[accuracy_bin(group.num_correct, group.size), i] += group.num_generated
             if group.prompt_id in predicted:
                 pairs.append((predicted[group.prompt_id], group.num_correct / group.size))
@@ -351,12 +351,17 @@ def accuracy_data(
     }
 
 
-def count_by_reward(paths: Sequence[Path]) -> dict[str, list[int]]:
+def predicted_pass_rates(allocation: StoredFile) -> dict[str, float]:
+    table = allocation.summary
+    return dict(zip(table["prompt_id"].to_pylist(), table["accept_rate"].to_pylist(), strict=True))
+
+
+def count_by_reward(files: Sequence[StoredFile]) -> dict[str, list[int]]:
     """Bins each step's responses by reward, using the whole run's quartiles, lowest first.
 
     Responses without a score, and those that `extend_rollouts` added, are left out.
     """
-    steps = [scored_rewards(path) for path in paths]
+    steps = [scored_rewards(file) for file in files]
     if not any(map(len, steps)):
         return {}
     quartiles = np.quantile(np.concatenate(steps), [0.25, 0.5, 0.75])
@@ -369,10 +374,10 @@ def count_by_reward(paths: Sequence[Path]) -> dict[str, list[int]]:
     return dict(zip(names, np.transpose(bins).tolist(), strict=True))
 
 
-def scored_rewards(path: Path) -> NDArray[np.float64]:
-    table = read_own(path, "reward", "verdict")
-    pairs = zip(table["reward"].to_pylist(), table["verdict"].to_pylist(), strict=True)
-    return np.array([reward for reward, verdict in pairs if verdict != "unverifiable"], float)
+def scored_rewards(file: StoredFile) -> NDArray[np.float64]:
+    table = file.summary
+    is_scored = own_mask(table) & ~has_verdict(table, "unverifiable")
+    return np.asarray(table["reward"].to_numpy()[is_scored], float)
 
 
 def accuracy_bin(num_correct: int, size: int) -> int:

@@ -1,6 +1,5 @@
 """Analyses which behaviour the reward favours, for a run's diagnosis and report (docs/why.md)."""
 
-import functools
 import math
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -9,16 +8,26 @@ import numpy as np
 from numpy.typing import NDArray
 
 from rlzoo.errors import UserError
-from rlzoo.evaluation.report.runs import Run, numbered_files
+from rlzoo.evaluation.report.runs import Run
+from rlzoo.evaluation.report.stored_files import StoredFile, numbered_files, stored_file
 from rlzoo.logs.loggers import VAL_REWARD, first_comparable_row
 from rlzoo.logs.scores import scored_mean
 from rlzoo.rewards.incentives.analysis import CAUTION, Incentive
-from rlzoo.rewards.incentives.files import step_files
-from rlzoo.rewards.incentives.runs import Explanation, describe_evidence, describe_scores, why
-from rlzoo.utils import parquet
+from rlzoo.rewards.incentives.files import sample_columns, step_files
+from rlzoo.rewards.incentives.runs import (
+    Explanation,
+    describe_evidence,
+    describe_scores,
+    explain_sample,
+    read_settings,
+    sample_run,
+)
 from rlzoo.utils.uncertainty import Z_95, difference_noise
 
 MAX_TEXT = 20_000  # Examples are cut to this many characters.
+# While a run trains, its analysis is repeated only when its saved steps have grown by this factor.
+# The analysis samples the whole run, so it reads old steps, and one more step hardly changes it.
+REFRESH_GROWTH = 1.1
 
 
 class Conflict(NamedTuple):
@@ -33,11 +42,22 @@ class Conflict(NamedTuple):
     part: str | None
 
 
+class Analysed(NamedTuple):
+    """The analysis of a run, and the rollout files that the run had at that time."""
+
+    files: list[StoredFile]
+    explanation: Explanation | None
+
+
+# The latest analysis of each run directory. Both the diagnosis and the HTML report need it.
+_analyses: dict[Path, Analysed] = {}
+
+
 def validation_noise(run: Run, first_error: float, last_error: float) -> float:
     """Returns the `difference_noise` of two validations, given their standard errors."""
     # A run saves one response to each of its first validation questions.
     files = numbered_files(run.folder / "validation")
-    count = parquet.read_metadata(files[-1][1]).num_rows if files else 0
+    count = files[-1][1].num_rows if files else 0
     return difference_noise(first_error, last_error, count)
 
 
@@ -121,17 +141,33 @@ def explain(run: Run) -> Explanation | None:
     rewards = run.values("reward")
     accuracies = run.values("accept_rate")
     is_accuracy = len(rewards) == len(accuracies) and np.allclose(rewards, accuracies)
-    files = step_files(run.folder)
-    if is_accuracy or not files:
+    if is_accuracy:
         return None
-    return explain_files(run.folder, files[max(files)].stat().st_mtime_ns)
+    files = [*map(stored_file, step_files(run.folder).values())]
+    latest = _analyses.get(run.folder)
+    if latest is None or not is_current(latest, files, has_ended=bool(run.summary)):
+        latest = Analysed(files, analyse(run.folder))
+        _analyses[run.folder] = latest
+    return latest.explanation
 
 
-# Cached, since both the diagnosis and the HTML report need the result.
-@functools.lru_cache(maxsize=1)
-def explain_files(folder: Path, modified: int) -> Explanation | None:
+def is_current(analysed: Analysed, files: list[StoredFile], has_ended: bool) -> bool:
+    """Returns whether an analysis still stands for a run that now has `files`."""
+    count = len(analysed.files)
+    if has_ended or len(files) >= REFRESH_GROWTH * count:
+        return files == analysed.files
+    return files[:count] == analysed.files
+
+
+def analyse(folder: Path) -> Explanation | None:
     try:
-        return why(folder)
+        settings = read_settings(folder)
+        sample = sample_run(folder, settings)
+        for name in sample.unreadable:
+            # Repeats the read that has failed, so that the diagnosis names the file and its error.
+            file = stored_file(folder / "rollouts" / name)
+            file.read(sample_columns(file.columns))
+        return explain_sample(folder, settings, sample)
     except UserError:
         return None
 

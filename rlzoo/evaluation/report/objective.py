@@ -18,10 +18,9 @@ from torch.distributions import Binomial
 
 from rlzoo.errors import UserError
 from rlzoo.evaluation.report.plots import BLUE, GREY, ORANGE
-from rlzoo.evaluation.report.runs import numbered_files
-from rlzoo.evaluation.report.steps import read_groups
+from rlzoo.evaluation.report.steps import has_verdict, step_groups
+from rlzoo.evaluation.report.stored_files import numbered_files
 from rlzoo.samplers.rates import INITIAL_MOMENTS, beta_parameters, moments
-from rlzoo.utils import parquet
 from rlzoo.utils.own_files import own_write
 
 RATES = torch.arange(1, 20, dtype=torch.float64) / 20
@@ -130,31 +129,33 @@ def load_groups(folder: Path) -> tuple[Groups, Counter[Outcome]]:
     `Groups` also counts the sampler's pilot responses. An `Outcome` describes the group as it was
     trained on, so it has only the pilots that were reused for training.
     """
-    steps = [(step, 1, path) for step, path in numbered_files(folder)]
-    pilot_files = [(step, 0, path) for step, path in numbered_files(folder, "pilots")]
+    steps = [(step, 1, file) for step, file in numbered_files(folder)]
+    pilot_files = [(step, 0, file) for step, file in numbered_files(folder, "pilots")]
     # Maps each prompt to (correct, total) among its latest pilot responses, which the sampler
     # generates to estimate the prompt's difficulty.
     pilots: dict[str, tuple[int, int]] = {}
-    counts = Counter[tuple[float, ...]]()
+    exact_counts = Counter[tuple[float, ...]]()
     outcomes = Counter[Outcome]()
-    verdicts = (parquet.read_table(path, columns=["verdict"])["verdict"] for *_, path in steps)
-    if steps and all({"right", "wrong"}.isdisjoint(column.to_pylist()) for column in verdicts):
+    labels = (has_verdict(file.summary, x).any() for *_, file in steps for x in ("right", "wrong"))
+    if steps and not any(labels):
         raise UserError(
             f"{folder} has no accuracies: the run's reward gives no correctness labels."
         )
     # Sorting puts a step's pilot responses before its training responses. The sampler generates
     # pilot responses to estimate a prompt's difficulty.
-    for _, is_step, path in sorted(pilot_files + steps):
-        groups = read_groups(path)
+    for _, is_step, file in sorted(pilot_files + steps, key=lambda item: item[:2]):
+        groups = step_groups(file)
         if not is_step:
             pilots = {group.prompt_id: (group.num_correct, group.size) for group in groups}
-        elif "advantage" in parquet.read_schema(path).names:
+        elif "advantage" in file.columns:
             for prompt_id, num_correct, size, _, *advantages in groups:
                 pilot_correct, num_pilots = pilots.get(prompt_id, (0, 0))
                 num_wrong = size - num_correct + num_pilots - pilot_correct
-                key = (num_correct + pilot_correct, num_wrong, *advantages)
-                counts[tuple(round(float(value), 6) for value in key)] += 1
+                exact_counts[num_correct + pilot_correct, num_wrong, *advantages] += 1
                 outcomes[Outcome(size, num_correct, *advantages)] += 1
+    counts = Counter[tuple[float, ...]]()
+    for key, count in exact_counts.items():
+        counts[tuple(round(float(value), 6) for value in key)] += count
     has_advantages = any(x.correct_advantage or x.wrong_advantage for x in outcomes)
     if not has_advantages or any(np.isnan(key).any() for key in counts):
         raise UserError(

@@ -4,24 +4,25 @@ import json
 import math
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 from zlib import crc32
 
 import numpy as np
 import pyarrow
 import torch
+from numpy.typing import NDArray
 
 from rlzoo.data.rollout_files import GAP, GENERATED, answer_spans
 from rlzoo.errors import UserError
-from rlzoo.evaluation.report.runs import Run, numbered_files
-from rlzoo.evaluation.report.steps import lacks_answer, origins
+from rlzoo.evaluation.report.runs import Run
+from rlzoo.evaluation.report.steps import ANSWER_COLUMNS, lacks_answer, origins
+from rlzoo.evaluation.report.stored_files import StoredFile, numbered_files
 from rlzoo.logs.scores import is_agent_column, scored_mean
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rewards.failures import failure_column
 from rlzoo.types import Turn
 from rlzoo.types.images import Images, vision
-from rlzoo.utils import parquet
 
 MAX_RESPONSES = 5_000  # A report shows about this many responses at most.
 # The limit on the total tokens of all responses in a report. Tokens that the policy read but did
@@ -34,6 +35,8 @@ COLUMNS = (
     *("truncated", "environment_error", "aborted_by", "response_ids", "sampler_logprobs", GAP),
     *("origin", "lacks_answer"),
 )
+# The page's rows also depend on these columns, and on those of the reward functions.
+CONTEXT_COLUMNS = ("question", "answer", "images", "turns", GENERATED)
 VALIDATED = ("step", "prompt_id", "response", "calls", "reward", "verdict", "group_means", "origin")
 # A report shows the images of at most this many prompts per run.
 MAX_PREVIEWS = 200
@@ -43,6 +46,19 @@ ROUNDING = 1e-5  # the tolerance for rounding errors in float32 rewards
 
 Row = dict[str, Any]
 Decode = Callable[[Sequence[int]], str]
+
+
+class ShownRows(NamedTuple):
+    """What has been read of a rollout file for the responses that a page shows."""
+
+    indices: NDArray[np.intp]  # [S] the rows of the file, in ascending order
+    responses: pyarrow.Table  # [S] the content of these rows
+    answers: pyarrow.Table  # [N] the `ANSWER_COLUMNS` of the whole file
+
+
+# The rows that the latest page shows of each file. As a run grows, a page shows ever fewer prompts
+# of an old step, so a refresh finds them here.
+_shown = WeakKeyDictionary[StoredFile, ShownRows]()
 
 
 def token_decoder(run: Run) -> Decode | None:
@@ -63,28 +79,24 @@ def rollout_data(run: Run, page_share: float = 1.0) -> dict[str, Any]:
         page_share: the fraction of `MAX_RESPONSES` and `MAX_TOKENS` that this run may use.
     """
     steps = numbered_files(run.folder / "rollouts")
-    sizes = [file_size(path) for _, path in steps]
-    total = sum(num_responses for num_responses, _ in sizes)
-    num_tokens = sum(num_tokens for _, num_tokens in sizes)
+    total = sum(file.num_rows for _, file in steps)
+    num_tokens = sum(file.num_tokens for _, file in steps)
     share = page_share * min(MAX_RESPONSES / max(1, total), MAX_TOKENS / max(1, num_tokens))
-    columns = (parquet.read_table(path, columns=["prompt_id"])["prompt_id"] for _, path in steps)
+    columns = (file.summary["prompt_id"] for _, file in steps)
     num_prompts = len({id_ for column in columns for id_ in column.unique().to_pylist()})
     follows_prompts = share * num_prompts >= MIN_PROMPTS
     reader = ResponseReader(run.part_weights, token_decoder(run) if total else None)
     rows = list[Row]()
-    for step, path in steps:
-        table = parquet.read_table(path)
-        table = table.append_column("lacks_answer", pyarrow.array(lacks_answer(table, run)))
-        ids = table["prompt_id"].to_pylist()
-        keys = ids if follows_prompts else [f"{step}/{id_}" for id_ in ids]
-        is_shown = [crc32(key.encode()) / 2**32 < share for key in keys]
-        # The type is explicit, since pyarrow cannot infer it if a step has no responses.
-        table = table.filter(pyarrow.array(is_shown, pyarrow.bool_()))
-        rows += reader.rows(table, step + 1)  # metrics.csv numbers the steps from 1.
+    for step, file in steps:
+        indices = sample_prompts(file, share, "" if follows_prompts else f"{step}/")
+        if (table := read_shown(file, indices, run)) is not None:
+            rows += reader.rows(table, step + 1)  # metrics.csv numbers the steps from 1.
     validated = list[Row]()
     validations = numbered_files(run.folder / "validation")
-    for step, path in [validations[0], validations[-1]] if len(validations) > 1 else []:
-        validated += reader.rows(with_distinct_ids(parquet.read_table(path), reader.prompts), step)
+    for step, file in [validations[0], validations[-1]] if len(validations) > 1 else []:
+        if (table := file.read(shown_columns(file))) is not None:
+            table = table.append_column("origin", pyarrow.array(origins(file.summary)))
+            validated += reader.rows(with_distinct_ids(table, reader.prompts), step)
     description = f"{len(rows):,} of {total:,} responses"
     if len(rows) < total:
         description += ": all responses to a random sample of prompts"
@@ -102,6 +114,47 @@ def rollout_data(run: Run, page_share: float = 1.0) -> dict[str, Any]:
     }
 
 
+def sample_prompts(file: StoredFile, share: float, salt: str) -> NDArray[np.intp]:
+    """Returns the rows of a random `share` of a file's prompts. A smaller share gives a subset.
+
+    Args:
+        salt: files with the same salt get the same prompts.
+    """
+    ids = file.summary["prompt_id"].combine_chunks().dictionary_encode()
+    hashes = np.array([crc32(f"{salt}{id_}".encode()) for id_ in ids.dictionary.to_pylist()])
+    return np.flatnonzero(hashes[ids.indices.to_numpy()] / 2**32 < share)
+
+
+def read_shown(file: StoredFile, indices: NDArray[np.intp], run: Run) -> pyarrow.Table | None:
+    """Returns some rows of a rollout file for `ResponseReader`, or None if there are none to show.
+
+    The file is read only if the previous page did not show all of these rows.
+    """
+    shown = _shown.pop(file, None)
+    if not len(indices):
+        return None
+    if shown is not None and np.isin(indices, shown.indices).all():
+        responses = shown.responses.take(np.searchsorted(shown.indices, indices))
+        answers = shown.answers
+    else:
+        responses = file.read(shown_columns(file), indices)
+        answers = file.read(ANSWER_COLUMNS)
+    if responses is None or answers is None:
+        return None
+    _shown[file] = ShownRows(indices, responses, answers)
+    table = responses.append_column("origin", pyarrow.array(origins(file.summary)[indices]))
+    return table.append_column("lacks_answer", pyarrow.array(lacks_answer(answers, run)[indices]))
+
+
+def shown_columns(file: StoredFile) -> list[str]:
+    """Lists the columns of a file that `ResponseReader` uses, in the file's order."""
+    names = {*COLUMNS, *CONTEXT_COLUMNS}
+    # Only episodes show the prompt as the policy read it.
+    if "turns" in file.columns or GENERATED in file.columns:
+        names.add("prompt_ids")
+    return [name for name in file.columns if name in names or name.startswith(PART)]
+
+
 def with_distinct_ids(validation: pyarrow.Table, prompts: Mapping[str, Row]) -> pyarrow.Table:
     """Renames the validation prompts whose id belongs to another question in `prompts`.
 
@@ -113,18 +166,6 @@ def with_distinct_ids(validation: pyarrow.Table, prompts: Mapping[str, Row]) -> 
         ids.append(f"val/{row['prompt_id']}" if is_taken else row["prompt_id"])
     position = validation.column_names.index("prompt_id")
     return validation.set_column(position, "prompt_id", pyarrow.array(ids, pyarrow.string()))
-
-
-def file_size(path: Path) -> tuple[int, int]:
-    """Counts the responses and their tokens in a parquet file, from its metadata alone.
-
-    The count includes tokens that the policy only read, such as tool results.
-    """
-    metadata = parquet.read_metadata(path)
-    groups = (metadata.row_group(i) for i in range(metadata.num_row_groups))
-    chunks = (group.column(i) for group in groups for i in range(group.num_columns))
-    tokens = (x.num_values for x in chunks if x.path_in_schema.startswith("response_ids."))
-    return metadata.num_rows, sum(tokens)
 
 
 class ResponseReader:
@@ -143,9 +184,12 @@ class ResponseReader:
         self.num_previews = 0
 
     def rows(self, table: pyarrow.Table, step: int) -> list[Row]:
-        """Converts the responses of a rollout step or a validation into rows."""
+        """Converts the responses of a rollout step or a validation into rows.
+
+        The table must have the column `origin`; see `origins`.
+        """
         groups = defaultdict[str, list[Row]](list)
-        stored_rows = table.append_column("origin", pyarrow.array(origins(table))).to_pylist()
+        stored_rows = table.to_pylist()
         for stored in stored_rows:
             groups[stored["prompt_id"]].append(stored)
         means = {prompt_id: group_means(group) for prompt_id, group in groups.items()}

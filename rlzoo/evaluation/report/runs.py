@@ -1,6 +1,5 @@
 """Reads run directories, and finds the settings in which runs differ."""
 
-import functools
 import math
 import re
 from collections.abc import Sequence
@@ -8,7 +7,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
-import pyarrow
 
 from rlzoo.errors import UserError
 from rlzoo.evaluation.report.comparison.results import COST_NAMES, Labels, Result
@@ -28,7 +26,6 @@ from rlzoo.logs.run_settings import latest_settings
 from rlzoo.logs.scores import ScoreHistory, score_history
 from rlzoo.logs.status import has_ended, read_json, read_summary
 from rlzoo.redaction import without_passwords
-from rlzoo.utils import parquet
 from rlzoo.utils.plain_values import leaves
 
 # Maps a Hydra config group to the setting that identifies the chosen option. Choosing an option
@@ -61,30 +58,6 @@ MAX_RANK_STEPS = 50
 
 # A column has a value for each row of metrics.csv, with None for empty cells.
 Column = list[float | None]
-
-
-def numbered_files(folder: Path, kind: str = "step") -> list[tuple[int, Path]]:
-    """Lists (number, path) of the readable files KIND_NUMBER.parquet, sorted by number.
-
-    File numbers begin at 0, while the rollout steps in metrics.csv begin at 1.
-    """
-    matches = ((re.fullmatch(rf"{kind}_(\d+)\.parquet", p.name), p) for p in folder.glob("*"))
-    return sorted((int(match[1]), path) for match, path in matches if match and not damage(path))
-
-
-def damage(path: Path) -> str:
-    """Returns why a parquet file cannot be read, or an empty string if it can."""
-    return _damage(path, path.stat().st_mtime_ns)
-
-
-@functools.cache
-def _damage(path: Path, modified: int) -> str:
-    try:
-        for batch in parquet.open_file(path).iter_batches():
-            batch.validate(full=True)
-    except (OSError, ValueError, pyarrow.ArrowException) as error:
-        return str(error).partition("\n")[0] or type(error).__name__
-    return ""
 
 
 class Fork(NamedTuple):

@@ -1,4 +1,4 @@
-"""Reads the parquet file of a rollout step.
+"""Interprets the columns of a rollout step's file.
 
 It finds where each response came from, and computes the statistics of each group.
 
@@ -6,20 +6,19 @@ The policy's "own" responses are those that `extend_rollouts` did not add. Accur
 these, while costs count all responses that the policy generated.
 """
 
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow
+import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from rlzoo.data.rollout_files import GRADER, REUSED, SOURCE
 from rlzoo.evaluation.report.runs import Run
+from rlzoo.evaluation.report.stored_files import IS_GIVEN, StoredFile
 from rlzoo.logs.part_settings import SOURCE_KEY, part_settings
 from rlzoo.rewards.incentives.files import ADDED, own_mask
-from rlzoo.utils import parquet
 
-GIVEN_TOKENS = "given_tokens"
 ANSWER_COLUMNS = ("verdict", "answer_read", SOURCE, GRADER)  # `lacks_answer` needs these columns.
 # In a run that has not recorded `has_verifier`, these endings of a `_target_` mark the verifier.
 VERIFIERS = (".MathReward", ".MajorityVote")
@@ -44,19 +43,15 @@ class Group(NamedTuple):
     wrong_advantage: float  # summed advantages of the responses that are not correct
 
 
-def read_columns(path: Path, *names: str) -> pyarrow.Table:
-    """Reads the named columns of a parquet file, skipping those that it lacks."""
-    present = parquet.read_schema(path).names
-    return parquet.read_table(path, columns=[name for name in names if name in present])
+def read_own(file: StoredFile, *names: str) -> pyarrow.Table | None:
+    """Reads columns as `StoredFile.read` does, without the responses from `extend_rollouts`."""
+    table = file.read([*names, ADDED])
+    return None if table is None else table.filter(own_mask(table))
 
 
-def read_own(path: Path, *names: str) -> pyarrow.Table:
-    """Reads columns of a rollout file, skipping responses that the algorithm added.
-
-    An algorithm adds such responses in `extend_rollouts`. See also `read_columns`.
-    """
-    table = read_columns(path, *names, ADDED)
-    return table.filter(own_mask(table))
+def has_verdict(table: pyarrow.Table, verdict: str) -> NDArray[np.bool_]:
+    """Marks the responses with this correctness label, [N]."""
+    return np.asarray(pc.equal(table["verdict"], verdict).fill_null(False).to_numpy(), bool)
 
 
 def column_values(table: pyarrow.Table, name: str) -> list[Any]:
@@ -64,31 +59,30 @@ def column_values(table: pyarrow.Table, name: str) -> list[Any]:
     return table[name].to_pylist() if name in table.column_names else [None] * len(table)
 
 
-def origins(table: pyarrow.Table) -> NDArray[np.str_]:
+def origins(summary: pyarrow.Table) -> NDArray[np.str_]:
     """Labels each response by whether and how the algorithm added it to the step, [N].
 
     An ordinary response is "own". One from `extend_rollouts` is "given" if the algorithm supplied
     the whole response. It is "added" if the policy generated it, even from a supplied prefix.
     """
-    names = np.where(own_mask(table), "own", "added")
-    if GIVEN_TOKENS in table.column_names:
-        is_given = [cell.is_valid and cell.values.true_count > 0 for cell in table[GIVEN_TOKENS]]
-        names[np.array(is_given, bool)] = "given"
+    names = np.where(own_mask(summary), "own", "added")
+    if IS_GIVEN in summary.column_names:
+        names[summary[IS_GIVEN].to_numpy()] = "given"
     return names
 
 
-def read_groups(path: Path) -> list[Group]:
-    """Reads the statistics of each group from a file of responses graded for correctness.
+def step_groups(file: StoredFile) -> list[Group]:
+    """Computes the statistics of each group in a file of responses graded for correctness.
 
     Pilot responses that were reused for training are skipped, since a step's file has them too.
     """
-    table = read_columns(path, "prompt_id", "verdict", "advantage", REUSED, ADDED, GIVEN_TOKENS)
+    table = file.summary
     table = table.filter(table["verdict"].is_valid())
     if REUSED in table.column_names:
         table = table.filter(~table[REUSED].to_numpy())
     ids = table["prompt_id"].combine_chunks().dictionary_encode()
     is_own = own_mask(table)
-    correct = np.array([verdict == "right" for verdict in table["verdict"].to_pylist()], bool)
+    correct = has_verdict(table, "right")
     advantages = table["advantage"].to_numpy() if "advantage" in table.column_names else 0.0
 
     def group_sums(values: NDArray[Any]) -> NDArray[Any]:

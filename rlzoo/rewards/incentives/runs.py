@@ -106,7 +106,17 @@ def why(run: Any, pattern: Pattern | None = None) -> Explanation:
         raise UserError(f"The pattern must be a string or a function, but got {pattern!r:.60}.")
     run_dir = Path(location).expanduser()
     settings = read_settings(run_dir)
-    sample = read_sample(run_dir, value_at(settings, "reward.truncated") == "drop")
+    return explain_sample(run_dir, settings, sample_run(run_dir, settings), pattern)
+
+
+def sample_run(run_dir: Path, settings: Mapping[str, Any]) -> RunSample:
+    return read_sample(run_dir, value_at(settings, "reward.truncated") == "drop")
+
+
+def explain_sample(
+    run_dir: Path, settings: Mapping[str, Any], sample: RunSample, pattern: Pattern | None = None
+) -> Explanation:
+    """Analyses a sample of a run's responses; see `why`."""
     if not sample.groups:
         raise UserError(
             f"{run_dir}/rollouts has no prompt with two scored responses to compare."

@@ -32,6 +32,7 @@ from rlzoo.evaluation.report.runs import (
     read_run,
     run_labels,
 )
+from rlzoo.evaluation.report.stored_files import stored_file
 from rlzoo.logs.loggers import RESTARTED, REWARD_RESTARTED
 from rlzoo.logs.panels import filled_panels
 from rlzoo.models.loading import TINY
@@ -379,7 +380,7 @@ def test_responses_are_counted_in_quarters_of_all_rewards(tmp_path):
     for path, rewards in zip(paths, ([0.1, 0.2, 0.3, 0.5], [0.4, 0.6, 0.7, 0.8]), strict=True):
         columns = {"reward": [*rewards, 0.0], "verdict": [None] * 4 + ["unverifiable"]}
         pq.write_table(pa.table(columns), path)
-    assert count_by_reward(paths) == {
+    assert count_by_reward([*map(stored_file, paths)]) == {
         "below 0.275": [2, 0],
         "0.275 to 0.45": [1, 1],
         "0.45 to 0.625": [1, 1],
@@ -530,7 +531,8 @@ def test_score_is_reward_after_resume_without_verdicts(mark):
 def test_float32_reward_on_an_edge_is_not_below_it(tmp_path):
     columns = {"reward": pa.array([0.7] * 4, pa.float32()), "verdict": [None] * 4}
     pq.write_table(pa.table(columns), tmp_path / "0.parquet")
-    assert count_by_reward([tmp_path / "0.parquet"]) == {"below 0.7": [0], "0.7 or more": [4]}
+    file = stored_file(tmp_path / "0.parquet")
+    assert count_by_reward([file]) == {"below 0.7": [0], "0.7 or more": [4]}
 
 
 def test_command_on_page_can_be_pasted():

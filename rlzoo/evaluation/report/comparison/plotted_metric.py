@@ -2,10 +2,10 @@
 
 import difflib
 import functools
+import logging
 import math
 import re
 from collections.abc import Callable, Iterable
-from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
@@ -17,11 +17,13 @@ from rlzoo.evaluation.report.comparison.curves import Curve
 from rlzoo.evaluation.report.comparison.metrics import common_k
 from rlzoo.evaluation.report.comparison.results import COST_NAMES, Labels, Result
 from rlzoo.evaluation.report.comparison.table import Comparison
-from rlzoo.evaluation.report.runs import numbered_files
 from rlzoo.evaluation.report.steps import read_own
+from rlzoo.evaluation.report.stored_files import StoredFile, numbered_files
 from rlzoo.logs.loggers import first_comparable_row, read_metrics
 from rlzoo.logs.metric_table import metric_table
 from rlzoo.logs.panels import COST_COLUMNS
+
+log = logging.getLogger(__name__)
 
 # This is the column of curves.csv with the KL divergence to the initial policy.
 DRIFT_KL = "kl"
@@ -182,20 +184,20 @@ def sampled_entropy_points(cost: str, result: Result) -> Points:
     # Rollout files number the steps from 0, while metrics.csv numbers them from 1.
     return (
         [cost_of_step.get(number + 1, math.nan) for number, _ in files],
-        [sampled_entropy(path, path.stat().st_mtime_ns) for _, path in files],
+        [sampled_entropy(file) for _, file in files],
     )
 
 
 @functools.cache
-def sampled_entropy(path: Path, modified: int) -> float:
+def sampled_entropy(file: StoredFile) -> float:
     """Returns the mean of -log p over the tokens that the policy generated in a step.
 
     Responses that `extend_rollouts` added do not count.
-
-    Args:
-        modified: the file's modification time. It only serves to invalidate the cache.
     """
-    table = read_own(path, "sampler_logprobs", GENERATED)
+    table = read_own(file, "sampler_logprobs", GENERATED)
+    if table is None:
+        log.warning(f"The figure omits {file.path}, which is corrupted: {file.damage}")
+        return math.nan
     logprobs = pc.list_flatten(table["sampler_logprobs"]).to_numpy()
     if GENERATED in table.column_names:
         logprobs = logprobs[pc.list_flatten(table[GENERATED]).to_numpy()]
