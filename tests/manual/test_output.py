@@ -31,6 +31,7 @@ def test_examples_run(tmp_path):
     assert rlzoo.load(outputs / "mine").metrics["rollout_step"].tolist() == [0, 1, 2]
     assert reader.scope["responses"]["rollout_step"].unique().tolist() == [0, 1]
     assert len(reader.scope["responses"]) == 64
+    assert reader.scope["last"]["rollout_step"].unique().tolist() == [1]
     assert reader.scope["prompts"]["trained"] == reader.scope["responses"]["prompt_id"].nunique()
     assert "prompts" not in rlzoo.load(outputs / "replayed").summary
     assert reader.scope["status"].state == "finished"
