@@ -7,6 +7,12 @@ from lightning import Callback, LightningModule, Trainer
 from rlzoo.algos.base.module import PolicyModule
 from rlzoo.learning.group_schedules import FROZEN_UPDATES, GroupSchedules
 from rlzoo.learning.optimization import advance_schedule
+from rlzoo.models.serialization.mapping import (
+    copy_small_entries,
+    large_entries,
+    mapped_tensors,
+    unmap_tensors,
+)
 
 
 class Restore(Callback):
@@ -26,7 +32,7 @@ class Restore(Callback):
     needs_algorithm = True
 
     def __init__(self, state: dict[str, Any]) -> None:
-        self.state = state
+        self.state = copy_small_entries(state)
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         data: Any = vars(trainer)["datamodule"]
@@ -49,4 +55,6 @@ class Restore(Callback):
                 advance_schedule(config.scheduler, count // config.frequency)
         # Release the state, since it is memory-mapped from a checkpoint that a later save will
         # remove.
+        tensors = mapped_tensors(large_entries(self.state))
         self.state = {}
+        unmap_tensors(tensors)

@@ -468,12 +468,18 @@ def saved_weights(shape: Shape, setting: Setting, copies_ties: bool) -> float:
 
 
 def saved_optimizer(shape: Shape, setting: Setting) -> float:
-    """Returns the bytes of the optimizer's states in an FSDP checkpoint, summed over all ranks."""
+    """Returns the bytes of the optimizer's states, summed over all ranks."""
     size = setting.ranks * module_states(shape, setting)["optimizer"]
     if setting.critic and not shape.tied and setting.adapters is None:
         # The critic has no output head.
         size -= shape.head * setting.moments * setting.bytes_per_weight / 4
     return size
+
+
+def zero_frozen_weights(shape: Shape, setting: Setting) -> float:
+    """Returns the bytes of the trained models' frozen weights under ZeRO, in all shards."""
+    untrained = shape.parameters if setting.adapters is not None else setting.frozen_parameters
+    return setting.models * setting.linear_bytes * untrained
 
 
 def zero_checkpoint(shape: Shape, setting: Setting) -> float:
@@ -484,8 +490,7 @@ def zero_checkpoint(shape: Shape, setting: Setting) -> float:
     and 3 also copy all frozen weights of each rank at once, even on ranks that do not write them.
     """
     trained = trained_parameters(shape, setting)
-    untrained = shape.parameters if setting.adapters is not None else setting.frozen_parameters
-    frozen_weights = setting.models * setting.linear_bytes * untrained
+    frozen_weights = zero_frozen_weights(shape, setting)
     shard = trained / setting.ranks
     if setting.sharding == "zero3":
         shard = min(shard, SUB_GROUP)

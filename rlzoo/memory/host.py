@@ -26,6 +26,7 @@ class HostMemory(NamedTuple):
     offloaded: float  # the trainer, while the engine generates
     checkpoint: float  # the copies that a checkpoint is written from
     best_weights: float  # the unsharded weights that rank 0 collects
+    resume: float  # the copies through which a checkpoint is restored
     weight_sync: float  # the weights that rank 0 collects for servers
     # An upper bound on what stays in host memory throughout: routes, sampling masks, queued
     # responses, an averaged teacher, the servers' weight file and the states that ZeRO offloads.
@@ -45,7 +46,7 @@ class HostMemory(NamedTuple):
     @property
     def peak(self) -> float:
         """The most bytes that the run may need."""
-        copy = max(self.checkpoint, self.best_weights, self.weight_sync)
+        copy = max(self.checkpoint, self.best_weights, self.resume, self.weight_sync)
         temporary = max(self.offloaded, copy) if self.is_fsdp else self.offloaded + copy
         return temporary + self.persistent
 
@@ -57,9 +58,12 @@ def host_memory(forecast: Forecast) -> HostMemory:
     setting = inputs.setting
     checkpoint = 0.0
     best_weights = 0.0
+    resume = 0.0
     # On a CPU, the states are in host memory already and are written without a copy.
     if setting.device == "cuda":
         checkpoint = checkpoint_bytes(inputs)
+        if inputs.saves.optimizer:
+            resume = resume_bytes(inputs)
         if inputs.saves.best_weights:
             best_weights = formulas.saved_weights(shape, setting, copies_ties=False)
     devices = setting.ranks // setting.nodes
@@ -68,6 +72,7 @@ def host_memory(forecast: Forecast) -> HostMemory:
         offloaded=devices * forecast.offloaded,
         checkpoint=checkpoint,
         best_weights=best_weights,
+        resume=resume,
         weight_sync=inputs.server_sync.collected,
         persistent=responses
         + formulas.host_average(shape, setting)
@@ -101,6 +106,28 @@ def checkpoint_bytes(inputs: MemoryInputs) -> float:
     if inputs.saves.optimizer:
         size += formulas.saved_optimizer(shape, setting)
     return size / setting.nodes
+
+
+def resume_bytes(inputs: MemoryInputs) -> float:
+    """Returns the bytes that a machine's ranks copy at once to restore a checkpoint on their GPUs.
+
+    The files are memory-mapped, so their pages don't count. The states that ZeRO offloads are
+    counted as persistent.
+    """
+    shape = inputs.shape
+    setting = inputs.setting
+    devices = setting.ranks // setting.nodes
+    if setting.sharding == "ddp":
+        # Each rank compares its frozen weights with the checkpoint's checksums, one at a time.
+        has_checksums = setting.adapters is not None
+        return has_checksums * devices * setting.bytes_per_weight * shape.largest
+    if setting.sharding == "fsdp":
+        # Each rank reads its shard of one tensor into a buffer, and unpickles it.
+        return 2 * 4 * shape.largest / setting.nodes
+    if setting.sharding == "zero3":
+        return 0
+    # The last rank may pad its shard of the float32 weights.
+    return 4 * setting.models * formulas.trained_parameters(shape, setting) / setting.ranks
 
 
 def check_host_memory(forecast: Forecast, host_bytes: float, may_reject: bool = True) -> None:
@@ -153,6 +180,7 @@ def describe_peak(forecast: Forecast) -> str:
         OFFLOADED: memory.offloaded,
         "saving a checkpoint": memory.checkpoint,
         "saving the best weights": memory.best_weights,
+        "resuming": memory.resume,
         "a weight sync": memory.weight_sync,
     }
     # Only FSDP frees the offload buffers before it saves.

@@ -1,5 +1,6 @@
-"""Estimates the host memory that a machine needs while FSDP or ZeRO-3 loads a run's models."""
+"""Estimates the host memory that a machine needs to load models or weights for a sharded run."""
 
+from rlzoo.memory import formulas
 from rlzoo.memory.forecast import MIN_PART, gb
 from rlzoo.memory.inputs import MemoryInputs
 
@@ -21,9 +22,36 @@ def loading_bytes(inputs: MemoryInputs) -> float:
     return 0
 
 
+def joining_bytes(inputs: MemoryInputs) -> float:
+    """Returns the bytes that a machine needs to join the shards of the run's own checkpoint.
+
+    `resume=weights` does that once per machine. A single file is memory-mapped instead.
+    """
+    setting = inputs.setting
+    if setting.sharding == "ddp":
+        return 0
+    if setting.sharding == "fsdp":
+        return formulas.saved_weights(inputs.shape, setting, copies_ties=True)
+    trained = 4 * setting.models * formulas.trained_parameters(inputs.shape, setting)
+    # ZeRO-1 and ZeRO-2 join the trained weights in a flat buffer, from which each one is copied.
+    copies = 1 if setting.sharding == "zero3" else 2
+    return copies * trained + formulas.zero_frozen_weights(inputs.shape, setting)
+
+
 def loading_note(inputs: MemoryInputs) -> str:
     """Returns a note on the host memory of loading, or "" if that is negligible."""
     size = loading_bytes(inputs)
     if size < MIN_PART:
         return ""
     return f"Loading the model uses up to {gb(size)} GB of CPU memory per node."
+
+
+def joining_note(inputs: MemoryInputs) -> str:
+    """Returns a note on the host memory of `resume=weights`, or "" if that is negligible."""
+    size = joining_bytes(inputs)
+    if size < MIN_PART or not inputs.saves.weights:
+        return ""
+    return (
+        f"With resume=weights, joining a checkpoint's shards uses up to {gb(size)} GB of CPU memory"
+        " per node."
+    )

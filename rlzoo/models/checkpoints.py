@@ -320,7 +320,7 @@ def saved_weights(path: Path) -> dict[str, Tensor]:
         read_state(path)  # Raises if shards are missing.
         # Redirects stdout, because DeepSpeed prints its progress.
         with (
-            libraries_load_safely(path, is_strict=True),
+            libraries_load_safely(path, is_strict=True, mmap=True),
             redirect_stdout(io.StringIO()),
             without_wildcards(path) as folder,
         ):

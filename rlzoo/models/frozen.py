@@ -24,6 +24,7 @@ from rlzoo.models.gather import (
 )
 from rlzoo.models.logprobs import response_scores
 from rlzoo.models.lora.adapters import initial_policy, lora_of
+from rlzoo.models.serialization.mapping import MOVED_REFERENCE
 from rlzoo.models.vocabulary import vocabulary_size
 from rlzoo.types import RolloutBatch
 from rlzoo.utils.ranks import all_gather, world
@@ -60,7 +61,7 @@ def checkpoint_key(name: str) -> str:
 
     Such a model has been moved towards the policy by `move_towards`.
     """
-    return "reset_reference" if name == "ref" else f"reset_reference/{name}"
+    return MOVED_REFERENCE if name == "ref" else f"{MOVED_REFERENCE}/{name}"
 
 
 def full_weight(weight: Tensor) -> Tensor:

@@ -5,7 +5,7 @@ import os
 from argparse import Namespace
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, Literal
@@ -25,6 +25,7 @@ from rlzoo.logs.machine import IS_LINUX
 from rlzoo.models.checkpoints import is_checkpoint, read_state, saved_weights, without_wildcards
 from rlzoo.models.frozen import frozen_models
 from rlzoo.models.gather import is_partitioned, replaced_forward
+from rlzoo.models.serialization.mapping import unmap_optimizer_state
 from rlzoo.rollouts.plain.connection import is_plain_module
 from rlzoo.strategies.earlier_engines import detach_engines, track_engine
 from rlzoo.strategies.optimizer_check import check_optimizer
@@ -245,7 +246,12 @@ class DeepSpeed(DeepSpeedStrategy):
             return checkpoint
         if self.zero_stage_3 and not is_fitting(self) and is_checkpoint(Path(checkpoint_path)):
             return join_shards(Path(checkpoint_path), self.is_global_zero)
-        with without_wildcards(checkpoint_path) as folder:
+        with without_wildcards(checkpoint_path) as folder, ExitStack() as hooks:
+            for zero_optimizer in self.optimizers:
+                # The states are copied in a hook, since ZeRO takes views of them right afterwards.
+                optimizer: Optimizer = vars(zero_optimizer)["optimizer"]
+                hook = optimizer.register_load_state_dict_post_hook(unmap_optimizer_state)
+                hooks.callback(hook.remove)
             return super().load_checkpoint(folder, weights_only)
 
     def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:

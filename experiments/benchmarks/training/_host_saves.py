@@ -32,17 +32,20 @@ from rlzoo.utils.ranks import all_gather
 
 ROOT = Path(__file__).resolve().parents[3]
 RESULT = "host_memory.json"
-SETTINGS = (
-    *("trainer=gpu", "trainer.devices=2", "strategy=fsdp", "offload_trainer=true"),
+SHORT_RUN = (
+    *("trainer=gpu", "trainer.devices=2", "callbacks.export=null"),
     *("engine=transformers", "num_threads=1", "sampler=uniform", "algo.updates=1"),
     *("data=arithmetic", "data.num_train=16", "data.val_prompts=2", "val_responses=1"),
     *("prompts_per_epoch=2", "responses_per_prompt=2", "responses_per_step=4", "max_responses=8"),
-    *("max_response_tokens=4", "val_every=1", "logger=csv", "report=false"),
+    *("max_response_tokens=4", "logger=csv", "report=false"),
     *("callbacks.logprob_check=null", "callbacks.weight_sync.check=never"),
     "tokens_per_microbatch=512",  # Rehearsing the largest one that fits would take minutes.
     "reward=rlzoo_bench.runs.checkpoints.arbitrary_reward",
+)
+SETTINGS = (
+    *("strategy=fsdp", "offload_trainer=true", "val_every=1"),
     f"callbacks.checkpoint._target_={__name__}.MeasuredSaves",
-    *("callbacks.checkpoint.every=1", "callbacks.checkpoint.keep_best=4", "callbacks.export=null"),
+    *("callbacks.checkpoint.every=1", "callbacks.checkpoint.keep_best=4"),
 )
 SMALL_BUCKETS = "+strategy.options={reduce_bucket_size: 100000}"
 # The settings of each case, and whether its model ties the output head to the embedding.
@@ -144,28 +147,28 @@ def write_policy(folder: Path, width: int, layers: int, is_tied: bool) -> int:
     return int(model.num_parameters())
 
 
-def train(run_dir: Path, settings: Sequence[str]) -> dict[str, list[float]]:
-    """Trains for two steps, and returns the measured and the estimated bytes of each phase."""
-    command = [sys.executable, "-m", "tests.simulated_gpu", "rlzoo.run", f"run_dir={run_dir}"]
+def require_simulated_gpus(option: str) -> None:
+    if not IS_LINUX or not (ROOT / "tests").is_dir():
+        raise UserError(
+            f"rlzoo bench memory {option} uses the simulated GPUs. Run it on Linux, in a checkout"
+            " of rlzoo."
+        )
+
+
+def run_on_two_gpus(module: str, arguments: Sequence[str], launcher: Sequence[str] = ()) -> None:
+    """Runs a module with two simulated GPUs. `launcher` has Python's options that start one."""
+    command = [sys.executable, *launcher, "-m", "tests.simulated_gpu", module, *arguments]
     # With a fixed threshold, malloc returns large freed blocks to the system in every thread. The
     # temporaries of the simulated GPUs and of their collectives would otherwise stay resident.
     variables = os.environ | {"MALLOC_MMAP_THRESHOLD_": "131072", "CUDA_VISIBLE_DEVICES": "0,1"}
-    process = subprocess.run(
-        [*command, *SETTINGS, *settings], cwd=ROOT, env=variables, capture_output=True, text=True
-    )
+    process = subprocess.run(command, cwd=ROOT, env=variables, capture_output=True, text=True)
     if process.returncode:
         raise RuntimeError(f"The run failed:\n{(process.stdout + process.stderr)[-4000:]}")
-    result: dict[str, list[float]] = json.loads((run_dir / RESULT).read_text())
-    return result
 
 
 def compare_saves(cases: Sequence[str], width: int, layers: int) -> None:
     """Prints measured and estimated host memory, and then their ratios as one line of JSON."""
-    if not IS_LINUX or not (ROOT / "tests").is_dir():
-        raise UserError(
-            "rlzoo bench memory --saves uses the simulated GPUs. Run it on Linux, in a checkout of"
-            " rlzoo."
-        )
+    require_simulated_gpus("--saves")
     ratios = {}
     print(f"{'MB of both ranks':20}{'measured':>10}{'estimated':>11}{'ratio':>7}")
     for case in cases:
@@ -173,7 +176,9 @@ def compare_saves(cases: Sequence[str], width: int, layers: int) -> None:
         with tempfile.TemporaryDirectory() as folder:
             model = Path(folder, "model")
             print(f"{case}: {write_policy(model, width, layers, is_tied):,} parameters", flush=True)
-            result = train(Path(folder, "run"), [f"model={model}", *settings])
+            paths = [f"model={model}", f"run_dir={Path(folder, 'run')}"]
+            run_on_two_gpus("rlzoo.run", [*SHORT_RUN, *SETTINGS, *paths, *settings])
+            result = json.loads(Path(folder, "run", RESULT).read_text())
         for phase, (measured, estimated) in result.items():
             ratio = ratios[f"{case}_{phase}"] = round(measured / estimated, 3)
             print(f"  {phase:18}{measured / 1e6:10.1f}{estimated / 1e6:11.1f}{ratio:7.2f}")

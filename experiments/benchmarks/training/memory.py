@@ -2,6 +2,7 @@
 
     rlzoo bench memory [--ranks 2] [--width 256] [--layers 8] [--precision 32-true]
     rlzoo bench memory --saves full lora ppo --width 512 --layers 4
+    rlzoo bench memory --resumes ddp zero2 zero3 fsdp --width 512 --layers 4
 
 Counts the bytes of tensors that live in each process (storages, each once) at three moments of an
 optimizer step with AdamW, not resident memory, which holds code and freed blocks too: once training
@@ -9,7 +10,8 @@ is set up, when the gradient is complete, and after the step. Their differences 
 ZeRO's formula, `rlzoo.memory.formulas.states`.
 
 With `--saves`, it instead compares the host memory of saves on two simulated GPUs with the
-estimate, `rlzoo.memory.host.host_memory`. The cases that name no strategy use FSDP.
+estimate, `rlzoo.memory.host.host_memory`. The cases that name no strategy use FSDP. `--resumes`
+does the same for the host memory that the ranks add while they restore a checkpoint.
 """
 
 import argparse
@@ -37,11 +39,16 @@ from rlzoo.memory.formulas import PARTS, Sharding, states
 from rlzoo.strategies import FSDP, ddp
 from rlzoo.strategies.deepspeed import DeepSpeed
 from rlzoo.types import BatchRow, Update, collate
+from rlzoo_bench.training._host_resumes import compare_resumes
 from rlzoo_bench.training._host_saves import compare_saves
 
 # The parser lists these keys of `strategies` without importing PyTorch.
 STRATEGIES = ("ddp", "fsdp", "zero1", "zero2", "zero3")
 SAVE_CASES = ("full", "lora", "ppo", "ddp", "zero2", "zero2_lora", "zero3")
+RESUME_CASES = (
+    *("ddp", "ddp_lora", "zero2", "zero3", "zero3_offload", "fsdp"),
+    *("zero2_weights", "zero3_weights", "fsdp_weights"),
+)
 BUCKET = {"reduce_bucket_size": 100_000, "allgather_bucket_size": 100_000}  # elements: next to none
 
 
@@ -232,6 +239,7 @@ def main(argv: list[str]) -> None:
     parser.add_argument("--precision", default="32-true", help="32-true or bf16-mixed")
     parser.add_argument("--strategies", nargs="+", choices=STRATEGIES, help="default: all")
     parser.add_argument("--saves", nargs="+", choices=SAVE_CASES, help="measure saves")
+    parser.add_argument("--resumes", nargs="+", choices=RESUME_CASES, help="measure resumes")
     parser.add_argument("--rank", type=int, help=argparse.SUPPRESS)
     parser.add_argument("--strategy", help=argparse.SUPPRESS)
     parser.add_argument("--folder", help=argparse.SUPPRESS)
@@ -241,6 +249,9 @@ def main(argv: list[str]) -> None:
         return
     if arguments.saves:
         compare_saves(arguments.saves, arguments.width, arguments.layers)
+        return
+    if arguments.resumes:
+        compare_resumes(arguments.resumes, arguments.width, arguments.layers)
         return
     half = arguments.precision == "bf16-mixed"
     possible = [name for name in strategies() if name.startswith("zero") or not half]

@@ -12,6 +12,7 @@ from rlzoo.migration.checkpoints import migrate_checkpoint
 from rlzoo.models.checkpoint_agreement import require_same_checkpoint
 from rlzoo.models.checkpoints import WEIGHTS_ALONE, check_deepspeed_tag, check_shards
 from rlzoo.models.serialization.loading import libraries_load_safely
+from rlzoo.models.serialization.mapping import large_entries, mapped_tensors, unmap_tensors
 from rlzoo.models.serialization.saving import CheckpointPreparer
 from rlzoo.utils.paths import expand_home
 from rlzoo.utils.ranks import all_gather
@@ -36,6 +37,7 @@ def read_checkpoint(
     """Reads a checkpoint with rlzoo's safe loader in place of `torch.load`.
 
     Unless `weights_only` is True, a file that this loader refuses still goes to `torch.load`.
+    The weights and optimizer states are memory-mapped until `release_checkpoint` has run.
 
     Lightning calls this function on all ranks, even if there is no checkpoint.
 
@@ -50,7 +52,7 @@ def read_checkpoint(
     if weights_only and checkpoint_path:
         check_shards(Path(checkpoint_path))
         check_deepspeed_tag(Path(checkpoint_path))
-    with libraries_load_safely(checkpoint_path, is_strict=bool(weights_only)):
+    with libraries_load_safely(checkpoint_path, is_strict=bool(weights_only), mmap=True):
         read(checkpoint_path, weights_only)
     checkpoint = trainer._checkpoint_connector._loaded_checkpoint
     # A user's `CheckpointIO` may have read the checkpoint without `torch.load`.
@@ -64,3 +66,13 @@ def read_checkpoint(
     loop = getattr(trainer.lightning_module, "loop", None)
     if trainer.state.fn == "fit" and checkpoint and isinstance(loop, TrainingLoop):
         loop.prepare_resume(checkpoint, checkpoint_path)
+
+
+def release_checkpoint(drop: Callable[[], None], trainer: Trainer) -> None:
+    """Lets Lightning drop a restored checkpoint, and copies what an optimizer or a hook has kept.
+
+    The run then no longer depends on the checkpoint's files, which later saves delete or overwrite.
+    """
+    tensors = mapped_tensors(large_entries(trainer._checkpoint_connector._loaded_checkpoint))
+    drop()
+    unmap_tensors(tensors)

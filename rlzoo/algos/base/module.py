@@ -57,7 +57,6 @@ from rlzoo.models.frozen import FrozenModels
 from rlzoo.models.fused import use_bfloat16_norms
 from rlzoo.models.gather import (
     float_buffers,
-    has_shards,
     is_fsdp,
     load_full_state,
     restore_buffers,
@@ -81,6 +80,7 @@ from rlzoo.models.source import Policy, PolicySource
 from rlzoo.types import OptimizerFactory, SchedulerFactory
 from rlzoo.utils.introspection import ClassSignature
 from rlzoo.utils.overriding import default_hooks
+from rlzoo.utils.ranks import world
 from rlzoo.utils.values import LearningRate
 
 if TYPE_CHECKING:
@@ -377,6 +377,8 @@ class PolicyModule(lightning.LightningModule):
             self.policy_source.require_images()
         if not self.is_built:
             self._build_and_restore()
+        elif not is_fsdp(self._trainer):
+            self._restore_weights()
         self._update_float_buffers()
         # Check here that the policy accepts images, since the policy may have been built before the
         # data module was known.
@@ -417,12 +419,13 @@ class PolicyModule(lightning.LightningModule):
             self.loop.release_offload()
 
     def _restore_weights(self) -> None:
-        """Loads `restored_weights`, unless that has been done."""
+        """Loads `restored_weights`, unless that has been done. All ranks must call it."""
         read = self.restored_weights
         if read is None:
             return
         self.restored_weights = None
-        load_full_state(self, load_once(read) if has_shards(self.policy) else read())
+        # The ranks of a node share one copy, since joining a checkpoint's shards takes memory.
+        load_full_state(self, load_once(read) if world()[1] > 1 else read())
         self._update_float_buffers()
 
     # Hidden from type checkers: with `__getattr__` they would accept any attribute name.
@@ -442,12 +445,15 @@ class PolicyModule(lightning.LightningModule):
                 "The policy does not exist yet in `setup`, since ZeRO-3 shards it while it is"
                 " built. Use it in `on_fit_start`, or change it in `build_models`."
             )
+        # The hook may run on a single rank, so Lightning's own call restores the weights.
+        restored_weights, self.restored_weights = self.restored_weights, None
         with (
             strategy.tensor_init_context(),
             strategy.model_sharded_context(),
             self.trainer.precision_plugin.module_init_context(),
         ):
             self.configure_model()
+        self.restored_weights = restored_weights
 
     def load_state_dict(self, state_dict: Any, *args: Any, **kwargs: Any) -> Any:
         # A program may load weights before the Trainer has built the models.

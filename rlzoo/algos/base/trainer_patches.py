@@ -15,7 +15,7 @@ from lightning import Trainer
 from lightning.pytorch.strategies import DDPStrategy, DeepSpeedStrategy, ModelParallelStrategy
 from transformers import PreTrainedModel
 
-from rlzoo.algos.base.checkpointing import dump_checkpoint, read_checkpoint
+from rlzoo.algos.base.checkpointing import dump_checkpoint, read_checkpoint, release_checkpoint
 from rlzoo.logs.logger_outages import OutageGuard
 from rlzoo.logs.loggers import CSVLogger
 from rlzoo.models.kernel_defaults import kernel_defaults
@@ -99,6 +99,7 @@ def run_wrapped(
     # Wrapped because the ranks must agree on which checkpoint to resume from, and no hook gets the
     # checkpoint's path before the file is read.
     wrap_method(connector, "resume_start", read_checkpoint, trainer, kwargs.get("weights_only"))
+    wrap_method(connector, "resume_end", release_checkpoint, trainer)
     vars(trainer)[CKPT_PATH] = kwargs.get("ckpt_path")
     guard_loggers(trainer)
     with resuming(kwargs.get("ckpt_path")), run_environment(trainer):

@@ -18,6 +18,7 @@ from torch import Tensor, _weights_only_unpickler, serialization
 
 from rlzoo.errors import UnreadableCheckpoint, first_line
 from rlzoo.migration.checkpoints import migrate_checkpoint
+from rlzoo.models.serialization.mapping import copy_small_entries, mappable_path
 from rlzoo.models.serialization.nested import (
     ATTRIBUTE_DICTS,
     Converter,
@@ -117,7 +118,9 @@ def restore_attribute_access(state: Any) -> Any:
     return Converter(lambda x, path: with_attribute_access(x) if path in paths else x)(state)
 
 
-def libraries_load_safely(checkpoint: Any, *, is_strict: bool) -> AbstractContextManager[None]:
+def libraries_load_safely(
+    checkpoint: Any, *, is_strict: bool, mmap: bool = False
+) -> AbstractContextManager[None]:
     """Makes `torch.load` in this thread use `load_safely` for the files of a checkpoint.
 
     Lightning, DeepSpeed and FSDP call `torch.load` in many places, and accept no other reader.
@@ -127,6 +130,8 @@ def libraries_load_safely(checkpoint: Any, *, is_strict: bool) -> AbstractContex
         checkpoint: the path of a file or a folder, a URL or a stream.
         is_strict: with False, a file that `load_safely` refuses is passed to the original call,
             which may have `weights_only=False`.
+        mmap: memory-maps the weights and optimizer states of local files. The caller must copy
+            those that it keeps; see `rlzoo.models.serialization.mapping`.
     """
 
     def read(original: Callable[..., Any], f: Any, *args: Any, **options: Any) -> Any:
@@ -142,7 +147,10 @@ def libraries_load_safely(checkpoint: Any, *, is_strict: bool) -> AbstractContex
     def load(original: Callable[..., Any], f: Any, *args: Any, **options: Any) -> Any:
         if not belongs_to(f, checkpoint):
             return original(f, *args, **options)
-        state = read(original, f, *args, **options)
+        if mmap and (path := mappable_path(f)):
+            state = copy_small_entries(read(original, path, *args, **options | {"mmap": True}))
+        else:
+            state = read(original, f, *args, **options)
         if isinstance(state, dict):
             migrate_checkpoint(state)
         return state
