@@ -28,6 +28,7 @@ REJECTED_FIELDS = {
     "megatron_config": "peft would import the Python module that the config names",
     "layer_replication": "it adds layers to the model",
     "alora_invocation_tokens": "such an adapter applies to only a part of each sequence",
+    "monteclora_config": "a MonteCLoRA adapter adds learned noise to its weights during training",
 }
 
 

@@ -298,6 +298,13 @@ class Payload:
         return os.mkdir, (str(self.file),)
 
 
+def test_monteclora_adapter_is_rejected_by_name(make, adapter):
+    make("plain")
+    sft.edit_config(adapter, monteclora_config={"num_samples": 8})
+    with pytest.raises(UserError, match="sets monteclora_config: a MonteCLoRA adapter"):
+        load_model(str(adapter), dtype=torch.float32)
+
+
 def test_adapter_runs_no_code(make, adapter, tmp_path, monkeypatch):
     tuned = make("plain")
     marker = tmp_path / "ran"
