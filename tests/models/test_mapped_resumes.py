@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 import torch
 from lightning import Callback, seed_everything
+from lightning.fabric.utilities.cloud_io import get_filesystem
 
 import rlzoo
 from rlzoo.models.gather import full_state
 from rlzoo.models.serialization.loading import libraries_load_safely
-from rlzoo.models.shared_loading import is_mapped
 from tests.helpers import forked, toy_runs
 from tests.rollouts.plain import small_training as own
 
@@ -31,6 +31,12 @@ def is_in_use(checkpoint):
     return str(checkpoint.resolve()) in Path("/proc/self/maps").read_text()
 
 
+def is_mapped_from(checkpoint, tensor):
+    lines = Path("/proc/self/maps").read_text().splitlines()
+    spans = (line.split()[0].split("-") for line in lines if str(checkpoint.resolve()) in line)
+    return any(int(start, 16) <= tensor.data_ptr() < int(end, 16) for start, end in spans)
+
+
 class Overwriter(Callback):
     """Keeps parts of a restored checkpoint, and then overwrites its files in place."""
 
@@ -47,6 +53,7 @@ class Overwriter(Callback):
 
     def on_load_checkpoint(self, trainer, module, checkpoint):
         self.weights = dict(list(checkpoint.get("state_dict", {}).items())[:2])
+        assert all(is_mapped_from(self.checkpoint, x) for x in self.weights.values())
 
     def on_train_start(self, trainer, module):
         if self.checkpoint is None:
@@ -108,12 +115,12 @@ def test_only_weights_and_optimizer_states_are_mapped(tmp_path):
         with libraries_load_safely(path, is_strict=True, mmap=True):
             loaded = torch.load(file)
         assert all(loaded[key]["tensor"].tolist() == [1, 1] for key in keys)
-        # A tensor that was read from a stream can't be resized either.
-        return {key for key in keys if is_mapped(loaded[key]["tensor"]) and is_in_use(path)}
+        return {key for key in keys if is_mapped_from(path, loaded[key]["tensor"])}
 
     torch.save(state, path)
-    with path.open("rb") as stream:
-        assert mapped_keys(stream) == mapped_keys(path) == set(keys) - {"callbacks"}
+    with path.open("rb") as stream, get_filesystem(path).open(path) as lightnings:
+        for file in (path, stream, lightnings):
+            assert mapped_keys(file) == set(keys) - {"callbacks"}
     torch.save(state, path, _use_new_zipfile_serialization=False)
     assert not mapped_keys(path)
     # A user's CheckpointIO may compress the file. At level 0, it still looks like a zip archive.

@@ -236,6 +236,17 @@ def test_host_memory_of_fsdp_saves_matches_the_estimate(capsys):
     assert ratios == pytest.approx(dict.fromkeys(ratios, 1), rel=0.15) and len(ratios) == 3
 
 
+@pytest.mark.heavy
+@pytest.mark.linux
+def test_host_memory_of_resumes_fits_the_estimate(capsys):
+    cases = ("ddp", "zero3", "zero2_weights")
+    memory_bench.main(["--resumes", *cases, "--width", "384", "--layers", "2"])
+    sizes = json.loads(capsys.readouterr().out.splitlines()[-1])
+    # The sizes are bytes per parameter. A rank that read its files would add at least 6.
+    for case in cases:
+        assert sizes[f"{case}_measured"] < sizes[f"{case}_estimated"] + 1, sizes
+
+
 # --- running out of memory, and a program's Trainer -----------------------------------------------
 
 

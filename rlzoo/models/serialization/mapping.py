@@ -15,6 +15,7 @@ from collections.abc import Iterable
 from typing import Any
 
 import torch
+from fsspec.implementations.local import LocalFileOpener
 from torch import Tensor
 from torch.optim import Optimizer
 
@@ -33,8 +34,9 @@ LARGE_ENTRIES = {
 
 def mappable_path(file: Any) -> str | None:
     """Returns the path from which `torch.load` can map a path or a stream, if there is one."""
-    # A stream of another class may download or decompress the file that it names.
-    if isinstance(file, io.BufferedReader) and file.tell() == 0:
+    # Lightning opens files with fsspec. A stream of any other class may download or decompress the
+    # file that it names.
+    if isinstance(file, io.BufferedReader | LocalFileOpener) and file.tell() == 0:
         file = file.name
     if isinstance(file, str | os.PathLike) and zipfile.is_zipfile(file):
         return os.fspath(file)
