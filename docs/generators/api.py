@@ -33,7 +33,8 @@ SECTIONS = {
     " testing.explain_algorithm testing.Explanation",
     "Algorithms": "loop.supervised.SFT algos.distillation.OPD algos.distillation.OPSD"
     " algos.distillation.SDPO algos.distillation.HDPO algos.distillation.Distillation",
-    "Writing a sampler": "Sampler samplers.base.Observation samplers.round_to_total",
+    "Writing a sampler": "Sampler samplers.base.Observation samplers.RunUsage"
+    " samplers.round_to_total testing.check_sampler",
     "Samplers": "samplers.ReinforceAda samplers.Speed samplers.TwoRounds",
     "Rewards": "as_reward per_response rewards.base.Reward rewards.base.Verdict rewards.base.Scores"
     " rewards.weighted.WeightedReward rewards.math.verifier.MathReward"

@@ -6,12 +6,13 @@ A law is a property that training relies on, such as "the update does not depend
 step with modified inputs, and the files `*_laws.py`, `devices.py` and `ranks.py` judge the results.
 
 `explain_algorithm`, in `explanation/`, measures the gradient of a class's loss with respect to a
-token's log-prob.
+token's log-prob. `check_sampler`, in `samplers/`, tests a sampler on simulated responses.
 """
 
 from rlzoo.testing.check import check_algorithm
 from rlzoo.testing.explanation.explain import Explanation, explain_algorithm
 from rlzoo.testing.findings import LAWS, LawWarning, UncheckedWarning
+from rlzoo.testing.samplers.check import check_sampler
 
 __all__ = [
     "LAWS",
@@ -19,5 +20,6 @@ __all__ = [
     "LawWarning",
     "UncheckedWarning",
     "check_algorithm",
+    "check_sampler",
     "explain_algorithm",
 ]

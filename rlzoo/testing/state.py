@@ -95,6 +95,11 @@ def comparable_attributes(algo: PolicyAlgorithm) -> dict[str, object]:
     return {name: x for name, x in values.items() if x != plain(getattr(type(algo), name, None))}
 
 
+def comparable_members(holder: object) -> dict[str, object]:
+    """Returns an object's attributes, converted by `plain`."""
+    return {name: plain(value) for name, value in members(holder).items()}
+
+
 def differing_attributes(first: dict[str, Any], second: dict[str, Any]) -> list[str]:
     """Compares two results of `comparable_attributes`; names the attributes that differ."""
     names = sorted(first.keys() | second.keys())

@@ -147,6 +147,13 @@ def test_missed_prompts_get_larger_budgets(reader):
     assert budgets["budget"].max() >= 2 * budgets["budget"].min()
 
 
+def test_groups_grow_and_pass_their_test(reader):
+    sizes = load(reader, "growing").metrics["responses"].diff().dropna()
+    assert sizes.is_monotonic_increasing and sizes.nunique() > 1
+    with reader.in_folder():
+        pkgutil.resolve_name("sampler_test:test_growing_groups")()
+
+
 def test_own_rule_of_gvm_changes_only_the_budgets(reader):
     paper, spread = (load(reader, x) for x in ("paper", "spread"))
     assert spread.config.sampler == {**paper.config.sampler, "_target_": "mine.SpreadGVM"}
