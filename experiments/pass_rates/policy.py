@@ -7,15 +7,16 @@ import numpy as np
 
 from experiments.pass_rates.records import Record
 from rlzoo.samplers.rates import beta_parameters, moments
+from rlzoo.testing.samplers.simulation import SimulatedPolicy
 
 MIN_HALVED = 16  # Fewer responses to a question are not split into two halves.
 WINDOW = 4  # A rate in a recorded run is the mean over passes that are at most this far away.
-# `row` is the question's index in the records, and `rate` its probability of a correct response.
-RESPONSE = np.dtype([("row", int), ("correct", bool), ("length", int), ("rate", float)])
 
 
-class RecordedPolicy:
-    """Samples verdicts and lengths. Without recorded lengths, every response has one token.
+class RecordedPolicy(SimulatedPolicy):
+    """Responds at the recorded rates. Without recorded lengths, every response has one token.
+
+    A prompt's id is its index in the records.
 
     Attributes:
         rates: [questions, passes] probabilities of a correct response.
@@ -25,36 +26,23 @@ class RecordedPolicy:
     """
 
     def __init__(self, records: Sequence[Record], seed: int) -> None:
-        self.rng = np.random.default_rng(seed)
+        rng = np.random.default_rng(seed)
         if len(records[0].num_correct) > 1:
             self.rates = run_rates(records, parity=seed % 2)
             self.oracle_rates = run_rates(records, parity=1 - seed % 2)
         elif min(record.num_responses for record in records) >= MIN_HALVED:
-            self.rates, self.oracle_rates = halved_rates(records, self.rng)
+            self.rates, self.oracle_rates = halved_rates(records, rng)
         else:
-            self.rates = posterior_rates(records, self.rng)
+            self.rates = posterior_rates(records, rng)
             self.oracle_rates = self.rates
         self.data_pass = 0
-        lengths = [record.lengths or (1,) for record in records]
-        self.all_lengths = np.concatenate(lengths)
-        self.num_lengths = np.array([*map(len, lengths)])
-        self.length_starts = self.num_lengths.cumsum() - self.num_lengths
-        self.mean_lengths = np.add.reduceat(self.all_lengths, self.length_starts) / self.num_lengths
+        ids = [*map(str, range(len(records)))]
+        super().__init__(ids, self.rates[:, 0], [record.lengths or (1,) for record in records])
 
     def move_to(self, data_pass: int) -> None:
         """Takes the rates of a pass. A model that was not trained has the same in all."""
         self.data_pass = min(data_pass, self.rates.shape[1] - 1)
-
-    def respond(self, rows: Sequence[int], budgets: Sequence[int]) -> np.ndarray:
-        """Returns [N] `RESPONSE`s to the questions in these rows, in their order."""
-        row = np.repeat(rows, budgets)
-        responses = np.zeros(len(row), RESPONSE)
-        responses["row"] = row
-        responses["rate"] = self.rates[row, self.data_pass]
-        responses["correct"] = self.rng.random(len(row)) < responses["rate"]
-        offsets = self.rng.integers(self.num_lengths[row])
-        responses["length"] = self.all_lengths[self.length_starts[row] + offsets]
-        return responses
+        self.pass_rates = self.rates[:, self.data_pass]
 
 
 def run_rates(records: Sequence[Record], parity: int) -> np.ndarray:

@@ -1,6 +1,6 @@
 """Replays samplers on a model's recorded pass rates, and compares them with uniform budgets.
 
-    python -m experiments.pass_rates.replay TABLE... [--samplers auto "auto power=4" oracle]
+    python -m experiments.pass_rates.replay TABLE... [--samplers auto "auto power=4" mine.MySampler]
 
 Nothing is trained: a replay measures the gradient's signal per generated token, not accuracy.
 """
@@ -14,17 +14,18 @@ from pathlib import Path
 
 import numpy as np
 import pandas as pd
+from transformers import PreTrainedTokenizerBase
 
 from experiments.pass_rates.policy import RecordedPolicy, rows_by_task
 from experiments.pass_rates.records import Record, read_records
-from experiments.pass_rates.steps import Replay, StepResult
+from experiments.pass_rates.steps import StepResult, measure_step
 from rlzoo.config.composition import compose_node
 from rlzoo.data.lazy import LazyPrompts, as_lazy
-from rlzoo.data.order import PromptOrder
 from rlzoo.errors import UserError
 from rlzoo.evaluation.statistics import mean_and_margin
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.samplers import Auto, Sampler, Uniform
+from rlzoo.testing.samplers.simulation import SimulatedRun, StepSizes
 from rlzoo.types import Prompt
 from rlzoo.utils.conf_folder import conf_dir
 from rlzoo.utils.targets import build
@@ -48,6 +49,7 @@ class Questions:
 
     records: list[Record]
     prompts: LazyPrompts
+    tokenizer: PreTrainedTokenizerBase
     prompts_per_step: int
     group_size: int
 
@@ -66,18 +68,17 @@ class Oracle(Uniform):
         self.policy = policy
 
     def choose(self, prompts: Sequence[Prompt], count: int) -> Sequence[int]:
-        rows = [int(prompt.id) for prompt in prompts]
+        rows = self.policy.rows(prompts)
         rates = self.policy.oracle_rates[rows, self.policy.data_pass]
         values = rates * (1 - rates) / self.policy.mean_lengths[rows]
         return [*map(int, np.argsort(-values, kind="stable")[:count])]
 
 
-def load_questions(path: str, tokenizer: str, prompts_per_step: int, group_size: int) -> Questions:
+def load_questions(path: str, model: str, prompts_per_step: int, group_size: int) -> Questions:
     """Reads a table, and leaves out the questions that are too long for a run."""
     all_records = read_records(path)
-    token_ids = load_tokenizer(tokenizer)(
-        [x.question for x in all_records], verbose=False
-    ).input_ids
+    tokenizer = load_tokenizer(model)
+    token_ids = tokenizer([x.question for x in all_records], verbose=False).input_ids
     records = []
     prompts = list[Prompt]()
     for record, ids in zip(all_records, token_ids, strict=True):
@@ -94,7 +95,7 @@ def load_questions(path: str, tokenizer: str, prompts_per_step: int, group_size:
             f"{path}: no question has both correct and wrong responses, so there is no signal to"
             " compare. Record more responses, or other questions."
         )
-    return Questions(records, as_lazy(prompts), prompts_per_step, group_size)
+    return Questions(records, as_lazy(prompts), tokenizer, prompts_per_step, group_size)
 
 
 @cache
@@ -103,9 +104,10 @@ def sampler_factory(description: str) -> Callable[[RecordedPolicy, int], Sampler
     name, *settings = description.split() or [""]
     if description == "oracle":
         return lambda policy, seed: Oracle(policy)
-    if name not in SHIPPED:
+    if name not in SHIPPED and "." not in name:
         raise UserError(
-            f"--samplers {description!r} is unknown. Use {', '.join(SHIPPED)} or oracle."
+            f"--samplers {description!r} is unknown. Use {', '.join(SHIPPED)}, oracle, or the"
+            " import path of your own class, such as mine.MySampler."
         )
     node = compose_node("sampler", name, [f"sampler.{setting}" for setting in settings])
     seeded = [key for key in node if key == "seed"]
@@ -131,23 +133,29 @@ def measure(questions: Questions, description: str, seed: int) -> dict[str, floa
     sampler = sampler_factory(description)(policy, seed)
     if isinstance(sampler, Auto):
         cache_features(sampler)
-    order = PromptOrder(questions.prompts, seed, MAX_PROMPT_TOKENS, questions.group_size)
-    replay = Replay(policy, sampler, order, questions.prompts_per_step)
-    tokens_per_pass = questions.group_size * policy.mean_lengths.sum()
     num_passes = questions.num_passes
+    group_size = questions.group_size
+    # An epoch is one step, so that every sampler sets its budgets in every step.
+    step_size = questions.prompts_per_step * group_size
+    sizes = StepSizes(step_size, group_size, questions.prompts_per_step)
+    max_responses = num_passes * len(questions.records) * group_size
+    run = SimulatedRun(
+        sampler, policy, questions.prompts, questions.tokenizer, sizes, max_responses, seed
+    )
+    tokens_per_pass = group_size * policy.mean_lengths.sum()
     first = list[StepResult]()
     later = list[StepResult]()
-    tokens = 0
-    while (data_pass := int(tokens / tokens_per_pass)) < num_passes:
+    while (data_pass := int(run.ledger.tokens / tokens_per_pass)) < num_passes:
+        # A sampler that paces itself may have no responses left, although it has tokens.
+        if sampler.max_step_ratio is not None and run.ledger.responses >= max_responses:
+            break
         policy.move_to(data_pass)
-        step = replay.step()
-        (later if data_pass else first).append(step)
-        tokens += step.tokens
+        (later if data_pass else first).append(measure_step(run, policy))
     seen = np.unique(np.concatenate([step.rows for step in first]))
     return {
         **per_token(first, "first"),
         **per_token(later, "later"),
-        "length": tokens / sum(step.responses for step in first + later),
+        "length": run.ledger.tokens / run.ledger.responses,
         "trained_first": len(seen) / len(questions.records),
         "starved_tasks": count_starved_tasks(questions.records, policy, first + later),
     }
@@ -197,7 +205,10 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     )
     parser.add_argument("tables", nargs="+", metavar="TABLE", help="Parquet, JSON lines or CSV")
     parser.add_argument(
-        "--samplers", nargs="+", default=SAMPLERS, help=f"default: all but {', '.join(LEFT_OUT)}"
+        "--samplers",
+        nargs="+",
+        default=SAMPLERS,
+        help=f"names or import paths, with settings; default: all but {', '.join(LEFT_OUT)}",
     )
     parser.add_argument("--seeds", type=int, default=5, help="default: %(default)s")
     parser.add_argument("--prompts-per-step", type=int, default=128, help="default: %(default)s")

@@ -11,6 +11,7 @@ from experiments.pass_rates import replay
 from experiments.pass_rates.records import Record, read_records
 from rlzoo.data.lazy import as_lazy
 from rlzoo.errors import UserError
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.types import Prompt
 
 COUNTS = {"question": "a", "correct": 3, "responses": 8}
@@ -30,7 +31,9 @@ def questions(num_questions, prompts_per_step):
     """The policy never solves three of four questions, and the others half of the time."""
     records = [Record(str(i), (500 * (i % 4 == 0),), 1000) for i in range(num_questions)]
     prompts = [Prompt(x.question, x.question, "", token_ids=(1,)) for x in records]
-    return replay.Questions(records, as_lazy(prompts), prompts_per_step, group_size=8)
+    return replay.Questions(
+        records, as_lazy(prompts), load_tokenizer("tiny"), prompts_per_step, group_size=8
+    )
 
 
 @pytest.mark.slow
@@ -85,6 +88,13 @@ def test_only_pilots_that_train_bring_signal():
     unused = replay.measure(table, equal_budgets, seed=0)["signal_first"]
     reused = replay.measure(table, f"{equal_budgets} reuse=true", seed=0)["signal_first"]
     assert unused / reused == pytest.approx(8 / (8 + 4), rel=0.15)
+
+
+@pytest.mark.slow
+def test_own_sampler_is_replayed_with_varying_steps():
+    table = questions(64, prompts_per_step=16)
+    own = replay.measure(table, "tests.samplers.from_papers.CERO", seed=0)
+    assert own["signal_later"] > 1.5 * replay.measure(table, "uniform", seed=0)["signal_later"]
 
 
 def test_results_have_every_shipped_sampler():
