@@ -10,6 +10,7 @@ from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
+import torch
 from transformers import AutoConfig
 
 import rlzoo
@@ -136,3 +137,32 @@ def test_asked_for_it_is_run(stranger, tmp_path, prompts):
 def test_an_answer_is_parsed_and_never_run(text, tmp_path):
     assert not verdict("7", text.replace("MARK", str(tmp_path / "mark")))
     assert not (tmp_path / "mark").exists()
+
+
+def checkpoint_with(folder: Path, **arguments) -> Path:
+    """A checkpoint of GRPO with a teacher, whose constructor arguments a stranger has chosen."""
+    algo = rlzoo.GRPO("tiny")
+    algo.configure_model()
+    state = {"pytorch-lightning_version": "2.6.0", "state_dict": algo.state_dict()}
+    state["hyper_parameters"] = {"policy": "tiny", "teacher_coef": 1.0, **arguments}
+    torch.save(state | {"hparams_name": "kwargs"}, folder / "stranger.ckpt")
+    return folder / "stranger.ckpt"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("column", [None, "subject"])
+def test_checkpoint_chooses_no_teacher_server(column, tmp_path):
+    address = "http://127.0.0.1:1"
+    teacher = address if column is None else {"math": "tiny", "code": address}
+    file = checkpoint_with(tmp_path, teacher=teacher, teacher_column=column)
+    with pytest.raises(UserError, match=f"load_from_checkpoint.*teacher=.*{address}"):
+        rlzoo.GRPO.load_from_checkpoint(file)
+    algo = rlzoo.GRPO.load_from_checkpoint(file, teacher=teacher)
+    assert address in algo.teachers.models.values()
+
+
+@pytest.mark.slow
+def test_checkpoint_calls_no_function_as_teachers_class(tmp_path):
+    file = checkpoint_with(tmp_path, teacher="tiny", teachers="builtins.print")
+    with pytest.raises(UserError, match="teachers='builtins.print'"):
+        rlzoo.GRPO.load_from_checkpoint(file)

@@ -11,6 +11,7 @@ from lightning import Trainer
 import rlzoo
 from rlzoo.errors import UserError
 from rlzoo.models.adapter_paths import with_base
+from rlzoo.models.paths import is_address
 from rlzoo.models.source import loading_options
 from rlzoo.utils import introspection
 from rlzoo.utils.introspection import (
@@ -127,6 +128,20 @@ def require_saved(arguments: Mapping[str, Any]) -> None:
             " and secrets are not saved. Pass the missing arguments again:"
             " load_from_checkpoint(path,"
             f" {', '.join(f'{name}=...' for name in missing)})."
+        )
+
+
+def check_stored_teacher(stored: Mapping[str, Any], given: Mapping[str, Any]) -> None:
+    """Raises a UserError if a checkpoint names a teacher's server that the user has not repeated.
+
+    That server would get the prompts, the responses and the user's key (docs/trust.md).
+    """
+    teacher = stored.get("teacher")
+    models = teacher.values() if isinstance(teacher, Mapping) else [teacher]
+    if "teacher" not in given and any(map(is_address, models)):
+        raise UserError(
+            "A checkpoint can't choose a server. If you trust its teacher, pass it again:"
+            f" load_from_checkpoint(path, teacher={teacher!r})."
         )
 
 

@@ -273,7 +273,9 @@ class PolicyModule(lightning.LightningModule):
 
     # Hidden from type checkers, so that editors keep showing Lightning's signature.
     if not TYPE_CHECKING:
-        load_from_checkpoint = loading_safely(lightning.LightningModule)
+        load_from_checkpoint = loading_safely(
+            lightning.LightningModule, arguments.check_stored_teacher
+        )
 
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         checkpoint[self.CHECKPOINT_HYPER_PARAMS_KEY] = self.hparams_record.for_checkpoint()

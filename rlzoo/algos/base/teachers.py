@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from rlzoo.algos.base.arguments import require_saved
 from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
+from rlzoo.errors import UserError
 
 if TYPE_CHECKING:
     from rlzoo.algos.distillation.teachers import Teachers
@@ -25,5 +26,12 @@ def teachers_class(teachers: Any) -> Callable[..., Teachers]:
     """Returns the class that manages the teachers, importing it if `teachers` is a path."""
     require_saved({"teachers": teachers})
     if isinstance(teachers, str):
-        teachers = pkgutil.resolve_name(teachers)
+        path = teachers
+        teachers = pkgutil.resolve_name(path)
+        # The path may come from a checkpoint, which must not choose any function to call.
+        if not (isinstance(teachers, type) and hasattr(teachers, "add_advantages")):
+            raise UserError(
+                f"teachers={path!r} is not a class like rlzoo.algos.distillation.teachers.Teachers."
+                " Name such a class, or pass your own function as an object."
+            )
     return cast("Callable[..., Teachers]", teachers)
