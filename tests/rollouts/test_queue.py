@@ -22,7 +22,7 @@ from rlzoo.logs.progress import ProgressBars
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.rollouts.queue import QueuedStep, RolloutQueue
 from rlzoo.rollouts.rank_assignment import share_whole_groups
-from rlzoo.rollouts.shared_engine import RunningCalls
+from rlzoo.rollouts.shared_engine import STEP_PRIORITIES, RunningCalls
 from rlzoo.types import Prompt
 from rlzoo.utils.ranks import rank_status
 from tests.environments.agents.scripted import TOKENIZER, ask, say
@@ -60,7 +60,7 @@ class VersionEngine(BaseEngine):
                 count += 1
             assert len(running) <= self.max_rows
             time.sleep(0.001)
-            for key, (length, total, limit) in [*running.items()]:
+            for key, (length, total, limit) in self.advancing(running).items():
                 running[key] = (length + 1, total, limit)
                 self.num_tokens += 1
                 if length + 1 in (total, limit):
@@ -69,10 +69,29 @@ class VersionEngine(BaseEngine):
             add(*key, self.response(length, True))
         self.is_generating = False
 
+    def advancing(self, running):
+        """The running responses that get a token in this decoding step."""
+        return dict(running)
+
     def response(self, length, truncated):
         ids = [LETTER] * (length - 1) + [LETTER if truncated else TOKENIZER.eos_token_id]
         logprobs = torch.full((length,), -float(self.version))
         return Response(torch.tensor(ids), logprobs, truncated, 0)
+
+
+class InterruptedEngine(VersionEngine):
+    """Makes sure that the first sync interrupts a response, however the threads are scheduled.
+
+    Until that sync, responses of later steps stop after one token, and the first step waits for
+    one of them.
+    """
+
+    def advancing(self, running):
+        if self.version > 0:
+            return dict(running)
+        later = {key: x for key, x in running.items() if self.priorities[key[0]] >= STEP_PRIORITIES}
+        held = {key for key, (length, *_) in later.items() if length}
+        return {key: x for key, x in running.items() if key not in held} if held else later
 
 
 def by_length(prompts, texts, truncated):
@@ -167,7 +186,7 @@ def test_steps_have_their_own_groups_and_tokens_their_ages(seed):
 @pytest.mark.slow
 @pytest.mark.parametrize("own_process", [False, True])
 def test_a_call_keeps_its_tokens_over_syncs_and_their_ages(own_process):
-    with queue_of(VersionEngine(own_process, longest=150), 2) as queue:
+    with queue_of(InterruptedEngine(own_process, longest=150), 2) as queue:
         steps = train(queue, 8)
     assert max(len(ages.unique()) for rollouts in steps for ages in rollouts.token_ages) > 1
     for rollouts in steps:
