@@ -18,7 +18,8 @@ from transformers import AutoModelForImageTextToText, AutoProcessor
 import rlzoo
 from rlzoo.data.vision.tower import Tower, tower_of
 from rlzoo.engines.transformers import decoding
-from rlzoo.evaluation.report.responses import ResponseReader
+from rlzoo.evaluation.report.responses import rollout_data
+from rlzoo.evaluation.report.runs import read_run
 from rlzoo.export import export
 from rlzoo_bench.families._tiny_image_models import noise, save_model, write_rows
 from tests.data.vision.image_models import odd_bytes
@@ -139,12 +140,11 @@ def test_trained_model_answers_and_is_evaluated_on_images(qwen_run, rows):
 
 
 def test_report_shows_the_images(qwen_run):
-    reader = ResponseReader({}, None)
-    reader.rows(pyarrow.parquet.read_table(qwen_run / "rollouts/step_000000.parquet"), 1)
-    for prompt in reader.prompts.values():
+    prompts = rollout_data(read_run(qwen_run))["prompts"]
+    for prompt in prompts.values():
         images = [x[:22] for x in prompt.get("images", ())]
         assert images == ["data:image/jpeg;base64"] * (prompt["question"] == "What?")
-    assert any("images" in prompt for prompt in reader.prompts.values())
+    assert any("images" in prompt for prompt in prompts.values())
 
 
 @pytest.mark.sweep("gvm")
