@@ -102,6 +102,11 @@ def try_run(cfg: DictConfig, syntax: Syntax = Syntax.COMMAND) -> None:
         folder = Path(cfg.run_dir) / FOLDER
         # summary.json marks a finished run. Without it, the next trial moves this one aside.
         (folder / "summary.json").unlink()
+        if not result.signals:
+            raise UserError(
+                "The trial reached the run's limit before the sampler gave a rollout step any"
+                " responses. Make `allocate` return some positive budgets, or raise the limit."
+            )
         result.num_validated = count_prompts(whole).validated
         hours = run_hours(whole, result)
         say("", *signal_lines(result), *time_lines(whole, result, hours))

@@ -25,6 +25,7 @@ from rlzoo.engines.base import SamplingParams
 from rlzoo.errors import UserError
 from rlzoo.learning.traits import updates_per_step
 from rlzoo.logs.ledger import LOGPROB_PHASE, Ledger
+from rlzoo.logs.limits import NO_LIMITS, Limits
 from rlzoo.logs.progress import format_count
 from rlzoo.logs.prompt_counts import PromptCounts
 from rlzoo.loop.checks.parts import check_partial_rollouts, check_staleness
@@ -95,6 +96,8 @@ class Trial(Callback):
         self.val_params: SamplingParams | None = None
         self.num_rounds = 0
         self.data: RolloutDataModule | None = None
+        # The limits of the trial, once it has had a step with responses.
+        self.limits = NO_LIMITS
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         self.data = data = trainer.datamodule
@@ -104,7 +107,22 @@ class Trial(Callback):
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         check_asynchronous_settings(self.cfg, pl_module, trainer.datamodule)
-        pl_module.loop.run.generator.on_graded = self.print_round
+        run = pl_module.loop.run
+        run.generator.on_graded = self.print_round
+        # The sampler may pace itself by the full run's limit on responses. So it reads that limit,
+        # and the trial ends there at the latest.
+        whole = Limits(**self.cfg.limits)
+        self.limits = replace(
+            run.limits, max_responses=whole.max_responses, max_own_responses=whole.max_own_responses
+        )
+        run.stream.limits = self.limits
+        run.limits = replace(self.limits, max_seconds=None)
+
+    def on_train_batch_start(self, trainer: Any, pl_module: Any, *args: Any) -> None:
+        run = pl_module.loop.run
+        # The time limit waits for a step with responses, since an empty one shows nothing.
+        if len(run.rollouts):
+            run.limits = self.limits
 
     def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
         if not self.result.signals:
@@ -147,6 +165,8 @@ class Trial(Callback):
         data = algo.trainer.datamodule
         assert rollouts is not None
         is_first_step = not result.signals
+        if is_first_step and not len(rollouts):
+            return
         self.time_step(run.ledger, algo, is_first_step)
         if result.incentive_watch is None:
             parts = run.generator.reward.parts
@@ -158,6 +178,8 @@ class Trial(Callback):
             self.measure_validation(run, algo, rollouts.without_added())
             self.try_templates(run, algo, rollouts.without_added().prompts)
             self.clock.restart(run.ledger)
+            # The responses to other templates count towards the limits.
+            run.check_limits(data, run.ended_by)
             if not run.ended_by:
                 say("The remaining rollout steps are only used for timing.")
         else:
@@ -167,7 +189,12 @@ class Trial(Callback):
     def time_step(self, ledger: Ledger, algo: Any, is_first_step: bool) -> None:
         """Updates the mean costs per rollout step, and separates the one-time start-up costs."""
         result = self.result
-        result.seconds, result.counts = self.clock.end_step(ledger)
+        seconds, counts = self.clock.end_step(ledger)
+        if not (is_first_step or counts["responses/train"]):
+            # All later steps have been empty, so the first one remains the best estimate.
+            return
+        result.seconds = seconds
+        result.counts = counts
         once = [*START_PHASES]
         if is_first_step:
             # In the first step, the timed phase "other" includes the start-up of the models, data

@@ -25,6 +25,7 @@ from rlzoo.utils.conf_folder import option_names
 from tests.config.composed import compose
 from tests.helpers import toy_runs, warm
 from tests.helpers.manual import read_blocks
+from tests.samplers.test_varying_steps import Scripted
 
 
 @pytest.fixture(autouse=True)
@@ -267,6 +268,31 @@ def test_steps_and_responses_are_those_of_the_run(
         assert work.responses + work.pilots - work.reused == run["responses"]
     assert re.search(rf"The run has (about )?{work.steps} rollout step", output)
     assert ("Sampler round 4: 32 more responses" in output) == (sampler == "dynamic")
+
+
+@pytest.mark.slow
+def test_trial_waits_for_a_step_with_responses(tmp_path, capsys):
+    train(tmp_path, trial=True, sampler=Scripted([[0], [0], [24]]))
+    output = capsys.readouterr().out
+    assert "Trial: 24 responses" in output and "The run has about 14 rollout steps" in output
+
+
+@pytest.mark.slow
+def test_empty_steps_alone_give_no_timing(tmp_path, monkeypatch, estimated_work):
+    monkeypatch.setattr("rlzoo.cli.trial.MIN_SECONDS", 3600.0)
+    settings = {"trainer.max_epochs": 2, "reward": toy_runs.varied}
+    train(tmp_path, trial=True, sampler=Scripted([[24], [0]]), **settings)
+    (work,) = estimated_work
+    assert work.responses == 24 * work.steps
+
+
+@pytest.mark.slow
+def test_sampler_reads_the_runs_limit_and_stays_below_it(tmp_path, monkeypatch):
+    """The other prompt templates use 64 responses after the first step."""
+    monkeypatch.setattr("rlzoo.cli.trial.MIN_SECONDS", 3600.0)
+    sampler = Scripted([[24]])
+    train(tmp_path, trial=True, sampler=sampler, max_responses=64, **{"trainer.max_epochs": 2})
+    assert sampler.calls == [(32, 0, 64)]
 
 
 @pytest.mark.slow
