@@ -1,6 +1,7 @@
 """`plan=true`: estimates a run's memory, responses and hours without loading weights.
 
-A plan begins with its answer: whether the run fits, its layout, and its hours as a range.
+A plan begins with its answer: whether the run fits, its layout, its hours as a range, its sampler
+and its disk space.
 
 The length of responses is unknown in advance, so tokens and hours are given for three mean lengths.
 A run that does not fit into memory is still estimated, and the plan names settings that would fit.
@@ -19,9 +20,10 @@ from omegaconf import DictConfig
 from transformers import PreTrainedModel
 
 from rlzoo.cli.estimates import read_config
-from rlzoo.cli.plan_checks import PlanChecks
+from rlzoo.cli.plan_checks import PlanChecks, require_job_size
 from rlzoo.cli.plan_data import has_local_data, num_training_prompts
-from rlzoo.cli.plan_hours import HoursEstimate
+from rlzoo.cli.plan_disk import disk_answer, disk_space
+from rlzoo.cli.plan_hours import HoursEstimate, wall_clock_hours
 from rlzoo.cli.plan_layouts import LayoutHours, layout_answer, layout_rows, link_note, rank_layouts
 from rlzoo.cli.plan_tables import format_hours, memory_rows, table, work_rows
 from rlzoo.cli.plan_work import Work, count_work, uncounted_validations
@@ -30,6 +32,7 @@ from rlzoo.config.assembly.build_inputs import Assumptions, Given
 from rlzoo.config.assembly.images import resolve_image_columns, resolve_images
 from rlzoo.config.assembly.memory import estimate_layouts
 from rlzoo.config.assembly.resolve import Resolved, resolve
+from rlzoo.config.assembly.run_config import class_name
 from rlzoo.config.assembly.sizes import count_prompts, measure_data
 from rlzoo.config.placeholders import automatic_passes, automatic_sizes, is_supervised
 from rlzoo.data.sizes import DataSize
@@ -55,7 +58,7 @@ from rlzoo.memory.forecast import (
     routes_note,
 )
 from rlzoo.memory.host import host_memory_error, host_note
-from rlzoo.memory.loading import loading_note
+from rlzoo.memory.loading import joining_note, loading_note
 from rlzoo.memory.offload import CannotOffload
 from rlzoo.memory.speed import GenerationWork, float32_experts_factor, responses_at_once
 from rlzoo.memory.workload import on_gpu
@@ -64,6 +67,7 @@ from rlzoo.models.images import takes_images
 from rlzoo.models.loading import longest_sequence
 from rlzoo.models.paths import model_directory
 from rlzoo.samplers.base import Sampler
+from rlzoo.samplers.step_sizes import largest_step
 
 # `plan=true` makes one estimate for each of these mean response lengths, given as fractions of the
 # maximum response length.
@@ -100,13 +104,16 @@ class Plan(NamedTuple):
     uncounted: Sequence[str] = ()
     # The sampler may generate up to this many times the responses that the figures count.
     oversampling: int = 1
+    # The most responses in a rollout step if the sampler varies their number, and None otherwise.
+    largest_step: int | None = None
 
     @property
     def middle_hours(self) -> float | None:
         """The run's estimated hours at the median of the assumed response lengths, or None."""
         if not self.hours or not self.hours[0]:
             return None
-        return sum(self.hours[len(self.hours) // 2].values())
+        middle = len(self.hours) // 2
+        return wall_clock_hours(self.hours[middle], self.work[middle].overlap)
 
 
 def plan_run(cfg: DictConfig, mean_lengths: Sequence[float] = MEAN_LENGTHS) -> Plan:
@@ -117,8 +124,10 @@ def plan_run(cfg: DictConfig, mean_lengths: Sequence[float] = MEAN_LENGTHS) -> P
             response length.
 
     Raises:
-        UserError: the model's configuration is missing, or a GPU is named for a run on a CPU.
+        UserError: the model's configuration is missing, a GPU is named for a run on a CPU, or the
+            size of a SLURM job is unknown.
     """
+    require_job_size(cfg)
     trust = cfg.model.trust_remote_code
     config = read_config(cfg.model.path, trust)
     if has_local_data(cfg):
@@ -205,6 +214,8 @@ def estimate(
         uncounted=uncounted_validations(cfg, validated) if work else (),
         oversampling=max(sampler.max_oversampling, sampler.max_rounds if sampler.replaces else 1),
     )
+    if work and sampler.max_step_ratio is not None:
+        plan = plan._replace(largest_step=largest_step(sampler, cfg.datamodule.responses_per_step))
     if gpu is None or gpu.peak is None or not work:
         return plan
     hours = HoursEstimate(cfg, algo, model, gpu, cfg.datamodule.partial_rollout_tokens)
@@ -269,7 +280,7 @@ def plan_lines(cfg: DictConfig) -> Iterator[str]:
 
 
 def answer(cfg: DictConfig, plan: Plan) -> Iterator[str]:
-    """Yields the first lines of a plan: whether the run fits, its layout, and its hours."""
+    """Yields the first lines of a plan: whether the run fits, and what it needs."""
     forecast = plan.memory
     phase = exceeding_phase(forecast)
     servers = plan_servers(cfg, forecast.inputs, plan.gpu)
@@ -286,10 +297,13 @@ def answer(cfg: DictConfig, plan: Plan) -> Iterator[str]:
             "The run doesn't generate responses, so response counts and training time are not "
             "estimated."
         )
+        yield disk_answer(disk_space(cfg, forecast.inputs, None))
         return
     if phase is None:
         yield hours_answer(cfg, plan)
     yield end_answer(cfg, plan)
+    yield sampler_answer(cfg, plan)
+    yield disk_answer(disk_space(cfg, forecast.inputs, plan.work[len(plan.work) // 2]))
 
 
 def hours_answer(cfg: DictConfig, plan: Plan) -> str:
@@ -302,9 +316,25 @@ def hours_answer(cfg: DictConfig, plan: Plan) -> str:
             "is unknown."
         )
     middle = len(plan.work) // 2
-    hours = f"{format_hours(plan.hours[middle])} hours {scope(cfg, plan)}".strip()
+    work = plan.work[middle]
+    hours = f"{format_hours(plan.hours[middle], work.overlap)} hours {scope(cfg, plan)}".strip()
+    text = f"Expect {hours}, assuming a mean response length of {work.mean:,.0f} tokens."
+    if work.overlap and "generation" in plan.hours[middle]:
+        text += (
+            " The servers generate during training, so this is the slower of the two, plus what"
+            " can't overlap, such as validation and weight syncs."
+        )
+    return text
+
+
+def sampler_answer(cfg: DictConfig, plan: Plan) -> str:
+    text = f"The sampler is {class_name(cfg.sampler)}."
+    if plan.largest_step is None:
+        return text
     return (
-        f"Expect {hours}, assuming a mean response length of {plan.work[middle].mean:,.0f} tokens."
+        f"{text} Its steps vary in size, up to {plan.largest_step:,} responses. The numbers of"
+        " steps and updates assume an average of"
+        f" responses_per_step={cfg.datamodule.responses_per_step}."
     )
 
 
@@ -383,7 +413,14 @@ def memory_notes(forecast: Forecast) -> Iterator[str]:
         yield f"The trainer stays on the GPU (offload_trainer). {offload_times_note(times)}"
     if forecast.inputs.step is not None and exceeding_phase(forecast) is None:
         yield batch_note(forecast, forecast.inputs.step)
-    host_notes = (loading_note, queue_note, routes_note, average_note, quantization_note)
+    host_notes = (
+        loading_note,
+        joining_note,
+        queue_note,
+        routes_note,
+        average_note,
+        quantization_note,
+    )
     notes = (note(forecast.inputs) for note in host_notes)
     yield from filter(None, [*notes, host_note(forecast)])
     for assumption in assumptions(forecast.inputs):

@@ -5,6 +5,7 @@ run. A plan may be for another machine, so no check requires a GPU, vLLM or Deep
 needed only for `model.lora.target_modules=null`.
 """
 
+import os
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -51,6 +52,11 @@ from rlzoo.utils.targets import build, is_kind, target_of
 # `plan=true` may instantiate the rewards from these modules, because their constructors load
 # nothing.
 PLAIN_REWARDS = ("rlzoo.rewards.math.", "rlzoo.rewards.parts.")
+# conf/trainer/slurm.yaml reads these settings of the trainer from SLURM's variables.
+SLURM_SIZES = {
+    "devices": ("SLURM_NTASKS_PER_NODE", "GPUS_PER_NODE"),
+    "num_nodes": ("SLURM_NNODES", "NODES"),
+}
 
 
 class NoPrompts:
@@ -228,6 +234,21 @@ class PlanChecks:
             return build_reward(self.cfg)
         self.unchecked.append("the reward")
         return None
+
+
+def require_job_size(cfg: DictConfig) -> None:
+    """Raises a UserError if `trainer=slurm` finds no job from which to read its GPUs and nodes."""
+    unresolved = to_container(cfg.trainer, resolve=False)
+    missing = [
+        f"trainer.{key}={placeholder}"
+        for key, (variable, placeholder) in SLURM_SIZES.items()
+        if variable in str(unresolved[key]) and variable not in os.environ
+    ]
+    if missing:
+        raise UserError(
+            "trainer=slurm reads the number of GPUs and nodes from SLURM, but this dry run isn't"
+            f" part of the job. Add {' and '.join(missing)}, with the values that you will request."
+        )
 
 
 def highest_temperature(cfg: DictConfig) -> float:

@@ -31,9 +31,12 @@ if TYPE_CHECKING:
 # contain the steps that other libraries have published (experiments/layouts/published.md).
 ENGINE_RANGE = (0.9, 1.2)
 TRAINER_RANGE = (1.0, 6.0)
+# In asynchronous training, the trainer goes through these phases while servers generate. All other
+# phases need both sides, or make one wait for the other.
+UPDATE_PHASES = ("scoring", "teacher", "training", "communication")
 PHASE_RANGES = {
     **dict.fromkeys(("generation", "added responses", "pilots", "validation"), ENGINE_RANGE),
-    **dict.fromkeys(("scoring", "teacher", "training", "communication", "planning"), TRAINER_RANGE),
+    **dict.fromkeys((*UPDATE_PHASES, "planning"), TRAINER_RANGE),
     # The published steps give no time for moving the trainer, or for weight syncs.
     **dict.fromkeys(("offloading", "weight syncs"), (1.0, 1.0)),
 }
@@ -128,8 +131,19 @@ def norm_passes(inputs: MemoryInputs, work: Work) -> float:
     return passes * (work.pilots or work.responses)
 
 
-def hours_range(hours: Mapping[str, float]) -> tuple[float, float]:
+def wall_clock_hours(hours: Mapping[str, float], overlap: float = 0.0) -> float:
+    """Returns the hours that some phases take together.
+
+    Args:
+        overlap: see `Work`. In that fraction of the steps, only the slower of generation and the
+            updates counts.
+    """
+    updating = sum(hours.get(phase, 0) for phase in UPDATE_PHASES)
+    return sum(hours.values()) - overlap * min(hours.get("generation", 0), updating)
+
+
+def hours_range(hours: Mapping[str, float], overlap: float = 0.0) -> tuple[float, float]:
     """Returns the fewest and the most hours to expect, given those of each phase by data sheets."""
-    low = sum(PHASE_RANGES[phase][0] * value for phase, value in hours.items())
-    high = sum(PHASE_RANGES[phase][1] * value for phase, value in hours.items())
-    return low, high
+    low = {phase: PHASE_RANGES[phase][0] * value for phase, value in hours.items()}
+    high = {phase: PHASE_RANGES[phase][1] * value for phase, value in hours.items()}
+    return wall_clock_hours(low, overlap), wall_clock_hours(high, overlap)

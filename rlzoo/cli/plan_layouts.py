@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from rlzoo.cli.plan_hours import HoursEstimate
+from rlzoo.cli.plan_hours import HoursEstimate, wall_clock_hours
 from rlzoo.cli.plan_work import Work
 from rlzoo.memory.communication import NETWORK_BANDWIDTH, link_bandwidth
 from rlzoo.memory.forecast import Forecast
@@ -30,7 +30,7 @@ def rank_layouts(
     """Estimates the run's hours for each way to distribute it over GPUs, fastest first."""
     ranking = []
     for forecast in forecasts:
-        hours = sum(estimate.by_phase(forecast, work).values())
+        hours = wall_clock_hours(estimate.by_phase(forecast, work), work.overlap)
         ranking.append(LayoutHours(layout_of(forecast.inputs), hours, work.mean))
     return sorted(ranking, key=lambda x: x.hours)
 

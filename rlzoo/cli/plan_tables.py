@@ -36,12 +36,13 @@ def work_rows(
     for name in by_phase[0]:
         yield [f"hours of {name}", *(format_hours({name: hours[name]}) for hours in by_phase)]
     if by_phase[0]:
-        yield [total, *map(format_hours, by_phase)]
+        columns = zip(by_phase, works, strict=True)
+        yield [total, *(format_hours(hours, work.overlap) for hours, work in columns)]
 
 
-def format_hours(hours: Mapping[str, float]) -> str:
+def format_hours(hours: Mapping[str, float], overlap: float = 0.0) -> str:
     """Formats the range of hours that some phases take together, as in "1.4 to 3.9"."""
-    low, high = map(format_figure, hours_range(hours))
+    low, high = map(format_figure, hours_range(hours, overlap))
     return low if low == high else f"{low} to {high}"
 
 

@@ -12,6 +12,7 @@ from rlzoo.callbacks.validation import VALIDATION_SHARE, count_validations
 from rlzoo.cli.plan_data import num_questions, num_validation_prompts
 from rlzoo.config.placeholders import expected_length
 from rlzoo.logs.limits import AddedResponses
+from rlzoo.utils.server_split import uses_servers
 
 
 class Work(NamedTuple):
@@ -43,6 +44,8 @@ class Work(NamedTuple):
     added_mean: float = 0.0
     # The mean length of a validation response divided by that of a training response (`mean`).
     validated_length: float = 1.0
+    # The fraction of the rollout steps that servers generate while an earlier step trains.
+    overlap: float = 0.0
 
     @property
     def tokens(self) -> float:
@@ -107,7 +110,20 @@ def count_work(
         added=steps * costs.added,
         added_mean=mean * added.length if added else 0.0,
         validated_length=total_length / max(1, validated),
+        overlap=overlapping_share(cfg, steps, costs.num_allocations(steps), costs.pilots > 0),
     )
+
+
+def overlapping_share(cfg: DictConfig, steps: int, num_allocations: int, has_pilots: bool) -> float:
+    """Returns the fraction of the rollout steps that servers generate while an earlier one trains.
+
+    That excludes the first step, and each step whose budgets have to wait for all earlier steps.
+    """
+    is_one_step = cfg.pipeline == "one_step"
+    if not uses_servers(cfg.engine) or not (is_one_step or cfg.datamodule.max_staleness):
+        return 0.0
+    num_waiting = num_allocations if is_one_step or has_pilots else 1
+    return 1 - num_waiting / steps
 
 
 def validations(

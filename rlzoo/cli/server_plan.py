@@ -78,8 +78,3 @@ def server_notes(cfg: DictConfig, plan: ServerPlan | None) -> Iterator[str]:
         )
         return
     yield f"Each server holds {gb(plan.weights)} GB of weights and {gb(plan.cache)} GB of KV cache."
-    if cfg.datamodule.max_staleness or cfg.pipeline == "one_step":
-        yield (
-            "The servers generate during training, so the wall-clock time is less than the total "
-            "hours shown."
-        )

@@ -308,7 +308,7 @@ def with_generation(
     """
     hardware = workload.hardware
     ranks = inputs.setting.ranks
-    trained = generation.responses_per_step
+    trained = generation.largest_step
     # With partial rollouts, one response can span several rollout steps. In the worst case, the
     # responses from that many steps are all in progress at once and finish in the same step.
     if generation.partial_rollout_tokens:

@@ -27,15 +27,22 @@ def joining_bytes(inputs: MemoryInputs) -> float:
 
     `resume=weights` does that once per machine. A single file is memory-mapped instead.
     """
+    shape = inputs.shape
     setting = inputs.setting
     if setting.sharding == "ddp":
         return 0
+    # The tensor that is being joined exists twice.
+    joined = 4 * shape.largest
     if setting.sharding == "fsdp":
-        return formulas.saved_weights(inputs.shape, setting, copies_ties=True)
-    trained = 4 * setting.models * formulas.trained_parameters(inputs.shape, setting)
+        return formulas.saved_weights(shape, setting, copies_ties=True) + joined
+    trained = 4 * setting.models * formulas.trained_parameters(shape, setting)
+    weights = trained + formulas.zero_frozen_weights(shape, setting)
+    if setting.sharding == "zero3":
+        # Each rank converts one tensor at a time to the model's dtype.
+        converted = setting.ranks // setting.nodes * setting.linear_bytes * shape.largest
+        return weights + joined + converted
     # ZeRO-1 and ZeRO-2 join the trained weights in a flat buffer, from which each one is copied.
-    copies = 1 if setting.sharding == "zero3" else 2
-    return copies * trained + formulas.zero_frozen_weights(inputs.shape, setting)
+    return weights + trained
 
 
 def loading_note(inputs: MemoryInputs) -> str:

@@ -18,7 +18,7 @@ def route_bytes(
     """
     counts = expert_counts(config)
     per_response = longest * layers * counts.chosen * counts.dtype.itemsize
-    step = generation.responses_per_step * generation.max_oversampling
+    step = generation.largest_step * generation.max_oversampling
     # The previous step's responses and the pilots remain while a step is generated.
     responses = 2 * step + generation.pilots
     if ranks > 1:

@@ -14,7 +14,7 @@ def mean_mask_size(top_k: int, top_p: float) -> int:
 def mask_bytes(generation: Generation, response_tokens: int, ranks: int) -> float:
     """Returns the bytes of masks that one process holds, if responses have `response_tokens`."""
     # Each position has its token ids and their count, in int32.
-    step = generation.responses_per_step * response_tokens * 4 * (generation.mask_size + 1)
+    step = generation.largest_step * response_tokens * 4 * (generation.mask_size + 1)
     # Every rank has the masks of all responses. Its microbatches of this step and of the previous
     # one hold copies of its own share.
     return step * (1 + 2 / ranks)

@@ -60,6 +60,8 @@ class Generation(NamedTuple):
     """How a run generates responses."""
 
     responses_per_step: int
+    # The most responses in a step. It exceeds `responses_per_step` only with `max_step_ratio`.
+    largest_step: int
     val_responses: int
     # The inference engine's config; None if the user's code has already built the engine.
     engine: Node | None

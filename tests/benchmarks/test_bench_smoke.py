@@ -16,7 +16,7 @@ from rlzoo.loop import RolloutLoop
 from rlzoo_bench import __main__ as command
 from rlzoo_bench.helpers import _runs
 from rlzoo_bench.rewards import gold
-from rlzoo_bench.runs import trial
+from rlzoo_bench.runs import disk, trial
 from rlzoo_bench.training import mfu, old_logprobs
 from rlzoo_bench.versions import main_job, start
 from tests.helpers import forked, warm
@@ -58,6 +58,14 @@ def test_checkpoints(capsys):
     result = figures("checkpoints", capsys, "--trained", "tiny", "--identified", "tiny")
     assert result["resumes_equal"] and result["checkpoint_mb"] <= 4 * result["adapter_mb"]
     assert (result["first"]["files_hashed"], result["second"]["files_hashed"]) == (1, 0)
+
+
+@pytest.mark.deepspeed
+@pytest.mark.sweep("lora_with_base")
+@pytest.mark.parametrize("case", disk.CASES)
+def test_disk(case, capsys):
+    ratios = figures("disk", capsys, "--cases", case, "--width", "256", "--layers", "4")
+    assert ratios == pytest.approx(dict.fromkeys(ratios, 1), rel=0.1) and len(ratios) == 3
 
 
 def test_release(capsys, monkeypatch):

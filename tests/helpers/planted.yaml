@@ -115,6 +115,7 @@
 - [a trial advises a template that does not lead in its column, best_template, "(signals[x].worth(basis), -signals[x].tokens)", "signals[x].worth(basis) / signals[x].tokens", tests/cli/test_trial_advice.py]
 - [a trial ignores the responses that the sampler adds, sampled_share, "trial.counts['responses/train'] / trial.step_responses", "1.0", tests/cli/test_trial.py]
 - [a trial takes validation to be as long as training, work_seconds, "work.validated * work.validated_length * work.mean", "work.validated * work.mean", tests/cli/test_trial.py]
+- [a trial hides the run's limit from the sampler, Trial.on_train_start, run.stream.limits = self.limits, pass, tests/cli/test_trial.py -k runs_limit]
 - [near duplicates may have different numbers and answers, first_of_group, exact.copy(), np.zeros_like(exact), tests/cli/curate/test_duplicates.py]
 - [reworded questions are not found, EvaluationIndex.matches, "is_copy | same_answer & ((shares >= PARTLY_COPIED) | same_words)", is_copy, tests/cli/curate/test_overlap.py]
 - [a finished stage runs again after a kill, is_result_of, not path.exists(), "True", tests/cli/curate/test_curation.py]
@@ -642,6 +643,7 @@
 - [an engine's further values of tokens reach no rollouts, RolloutGenerator.scored_rollouts, "collect_per_token([response.per_token for response in responses], sizes)", "{}", tests/rollouts/test_fields.py -k pilots]
 - [validation is booked as training, RolloutGenerator.sample, "f'sampling/{order.stream}'", "'sampling/train'", tests/logs/test_run_figures.py]
 - [what pilots gave is drawn again, add_further_rounds, num_responses = num_pilots, num_responses = 0, tests/rollouts/test_datamodule.py]
+- [a step with responses does not reset the count of empty steps, BudgetPosition.count_empty_steps, self.num_empty_steps + 1 if is_empty else 0, self.num_empty_steps + is_empty, tests/samplers/test_varying_steps.py -k twentieth]
 - [more responses repeat the noise of those that are there, RolloutGenerator.request, "range(first + start, first + stop)", "range(start, stop)", tests/evaluation/test_kept.py]
 - [pilots keep the score of their own vote, groups.has_changed, "member.record.group_size != len(group)", "member.record.group_size == 0", tests/rollouts/test_whole_groups.py -k fewer_pilots]
 - [token sample lacks unfinished groups, first_segments, "not group.num_tokens", "i not in open_groups", tests/engines/diagnosis/test_sampling.py -k partial]
@@ -657,6 +659,7 @@
 - [priorities grow with the rollout step, RunningCalls._start, first.priority - self.first_priority, first.priority, tests/rollouts/test_queue.py]
 
 # rlzoo/samplers
+- [max_step_ratio limits each round and not the step, check_varying_budgets, num_earlier + sum(budgets), sum(budgets), tests/samplers/test_varying_steps.py -k invalid_size]
 - [auto takes the best prompts alone, Auto.choose, np.log(value) + luck / self.power, np.log(value), tests/samplers/test_auto.py]
 - [the gain of auto compares the chosen prompts with themselves, Auto.updated_sums, "1 / self.probabilities.get(observation.prompt_ids[i], 1.0)", "1.0", tests/samplers/test_auto.py]
 - [the gain of auto ignores how long responses are, Auto.metrics, "length / np.sqrt(variance * count)", "count / np.sqrt(variance * count)", tests/samplers/test_auto.py]
@@ -741,3 +744,6 @@
 - [a merged adapter is rounded to the nearest bfloat16, merging.rounded, dtype not in DROPPED_BITS, "True", tests/models/lora/test_stored_adapters.py -k survives]
 - [an adapter's weights without a layer are dropped, merging.replace_weights, "reject_unapplied(model, adapter, unapplied)", pass, tests/models/lora/test_stored_adapters.py -k without_a_layer]
 - [an adapter's tower is not merged, BaseFiles.adapted_towers, not self.is_nested, "True", tests/models/lora/test_stored_adapters.py -k merged_tower]
+- [a resume under DDP reads the whole file, mapping.mappable_path, io.BufferedReader | LocalFileOpener, io.BufferedReader, tests/models/test_mapped_resumes.py -k own-ddp]
+- [a resumed optimizer keeps its checkpoint mapped, checkpointing.release_checkpoint, unmap_tensors(tensors), pass, tests/models/test_mapped_resumes.py -k own-ddp]
+- [an asynchronous plan adds up its phases, plan_hours.wall_clock_hours, "min(hours.get('generation', 0), updating)", "0", tests/cli/test_plan_cluster.py -k schedule]

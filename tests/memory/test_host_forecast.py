@@ -96,6 +96,17 @@ def test_states_that_zero_offloads_are_counted(forecast):
     assert host_memory(changed).persistent == pytest.approx(18 * forecast.inputs.shape.parameters)
 
 
+def test_resume_is_counted_if_it_needs_the_most(forecast):
+    inputs = forecast.inputs._replace(saves=Saves(weights=True, optimizer=True))
+    without_best = forecast._replace(inputs=inputs)
+    lora = changed_forecast(without_best, sharding="ddp", adapters=1, bytes_per_weight=2)
+    # Each of 8 ranks copies the embedding in bfloat16 for its checksum.
+    assert f"{8 * 2 * 152_064 * 3584 / 1e9:.1f} GB for resuming" in host_note(lora)
+    assert "joining a checkpoint's shards uses up to 32.6 GB" in " ".join(
+        plan.memory_notes(forecast)
+    )
+
+
 def test_saves_follow_the_settings():
     def saves(*overrides):
         return configured_saves(compose(*overrides))

@@ -53,6 +53,7 @@ from rlzoo.models.gpu_specs import Gpu, installed_gpu
 from rlzoo.models.loading import listed_as_frozen, load_config
 from rlzoo.models.paths import local_folder
 from rlzoo.samplers.base import Sampler
+from rlzoo.samplers.step_sizes import check_step_ratio, largest_step
 from rlzoo.utils.cluster import is_first
 from rlzoo.utils.plain_values import value_at
 from rlzoo.utils.targets import build
@@ -314,8 +315,10 @@ def described_sampler(cfg: Settings, given: Given = SETTINGS_ONLY) -> Sampler | 
 def describe_generation(cfg: Settings, given: Given) -> Generation:
     data = cfg.datamodule
     sampler = described_sampler(cfg, given) or Sampler()
+    check_step_ratio(sampler)
     return Generation(
         responses_per_step=data.responses_per_step,
+        largest_step=largest_step(sampler, data.responses_per_step),
         val_responses=data.val_responses,
         engine=cfg.engine,
         reward=all_reward_parts(cfg),
