@@ -413,7 +413,7 @@ sections:
     - names: [time/weight_sync, time/engine_start]
       meaning: copying new weights to the engine; starting the engine
     - names: [time/offload]
-      meaning: offloading the trainer to [CPU memory](memory.md#move-the-trainer-to-host-memory) and back
+      meaning: offloading the trainer to [CPU memory](memory.md#offload-the-trainer-to-the-cpu) and back
     - names: [time/checkpointing, time/validating, time/other]
       meaning: >-
         saving checkpoints after the previous step; computing `val/loss` (`algo=sft`); everything
