@@ -57,7 +57,7 @@ Run directory:
       shows
     question_keys.npy: >-
       hashes of the training questions, by which an evaluation [finds
-      them](evaluation.md#find-questions-that-were-trained-on)
+      them](evaluation.md#check-for-contamination)
     log.txt log.rankN.txt log.nodeM.rankN.txt: >-
       log messages of rlzoo and its libraries, from rank 0 and from the other ranks
     vllm.log vllm.serverN.log: messages of vLLM, and of each of the run's own servers
@@ -85,7 +85,7 @@ Columns of rollout files:
     reward reward/PART: the total reward, and the unweighted score of each reward function
     verdict: >-
       the correctness label: `right`, `wrong` or `unverifiable`. If the reward [gives no
-      correctness labels](rewards.md#train-on-a-score-without-verdicts), the cell is empty unless the response
+      correctness labels](rewards.md#train-without-correctness-labels), the cell is empty unless the response
       is unverifiable
     answer_read: the answer that the verifier extracted
     advantage: >-
@@ -107,7 +107,7 @@ Columns of rollout files:
       `max_staleness`, partial rollouts or pilot rollouts from an earlier step
     ungraded: >-
       whether a judge or a reward's server failed; the column can be missing if none failed
-    source: the prompt's source, in a [dataset mixture](data.md#mix-several-data-sets)
+    source: the prompt's source, in a [dataset mixture](data.md#mix-several-datasets)
     reused: "in pilot files: whether the pilot rollout is kept for training"
     grader: >-
       with [reasoning-gym](tasks.md#reasoning-gym): the name of the class that scores the answers

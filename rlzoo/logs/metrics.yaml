@@ -75,7 +75,7 @@ sections:
         correctness labels
     - names: [val/reward, val/reward/PART]
       meaning: >-
-        mean reward, and the unweighted mean of each [reward function](rewards.md#say-which-responses-are-correct)
+        mean reward, and the unweighted mean of each [reward function](rewards.md#set-the-correctness-threshold)
         if there are several
       curves:
         val/reward: {panel: Reward, label: validation, position: 1}
@@ -107,7 +107,7 @@ sections:
     - names: [val/source/NAME/...]
       meaning: >-
         validation metrics of each source of a
-        [dataset mixture](data.md#follow-each-source), and its fraction of the validation's
+        [dataset mixture](data.md#log-metrics-for-each-dataset), and its fraction of the validation's
         responses and tokens
       curves:
         val/source/NAME/avg_at_K: {panel: Validation accuracy by source, label: "{}"}
@@ -174,7 +174,7 @@ sections:
         - source/NAME/response_share
         - source/NAME/token_share
       meaning: >-
-        for each source of a [dataset mixture](data.md#mix-several-data-sets): mean reward, accuracy, mean length, and the
+        for each source of a [dataset mixture](data.md#mix-several-datasets): mean reward, accuracy, mean length, and the
         source's fraction of the step's responses and tokens
       curves:
         source/NAME/accept_rate: {panel: Training accuracy by source, label: "{}"}
@@ -242,7 +242,7 @@ sections:
         with [`max_staleness`](asynchronous.md): fraction of the step's tokens that were sampled with
         older weights, and their staleness in optimizer steps
     - names: [curriculum/level]
-      meaning: highest [level of difficulty](tasks.md#raise-the-difficulty-during-training) that the run trains on. Levels that are texts are numbered from 0
+      meaning: highest [level of difficulty](tasks.md#use-curriculum-learning) that the run trains on. Levels that are texts are numbered from 0
 
   Tools and agents:
     - names: [tools/turns]
@@ -275,7 +275,7 @@ sections:
     - names: [agent/sequences]
       meaning: >-
         sequences of an episode: 1 if each call extends the one before. A value near `tools/turns`
-        means that calls do not [continue each other](agents.md#what-trains), which makes training
+        means that calls do not [continue each other](agents.md#loss-masking-in-multi-turn-episodes), which makes training
         more expensive
     - names: [agent/errors]
       meaning: >-
@@ -372,7 +372,7 @@ sections:
       meaning: fraction of these differences above 0.1, and number of those that are NaN or infinite
     - names: [routing/differing]
       meaning: >-
-        with [`algo.routing_replay`](engines.md#replay-the-engines-choice-of-experts): the fraction of
+        with [`algo.routing_replay`](engines.md#use-routing-replay-for-moe-models): the fraction of
         choices, one for each token and layer with a router, in which the trainer would have selected
         different experts from the engine. It covers the step's scoring and training passes
     - names: [lag/...]
