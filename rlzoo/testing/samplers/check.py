@@ -225,7 +225,8 @@ def check_ranks(trial: Trial) -> None:
         )
     # A sampler that converts some ids to plain strings can't look up salted ones, and passes.
     with suppress(KeyError):
-        difference = first_difference(*(trial.with_hash_salt(x).decisions for x in (0, 1)))
+        first, second = (trial.with_hash_salt(salt).decisions for salt in (0, 1))
+        difference = first_difference(first, second)
     if difference:
         raise BrokenLaw(
             f"The {difference} depend on the hashes of strings, which differ between processes, so"
