@@ -14,8 +14,8 @@ from rlzoo.models.paths import INCLUDED, local_folder
 from rlzoo.utils.plain_values import value_at
 
 # The bytes that a response's token takes in a compressed rollout file: its id, its text, its
-# log-prob in the engine, and the gap to the trainer's.
-RESPONSE_TOKEN = 11
+# log-prob in the engine, and the gap to the trainer's. `rlzoo bench disk --rollouts` measures it.
+RESPONSE_TOKEN = 15
 TEACHER_LOGPROB = 4
 # A prompt is stored with each of its responses, but compression removes some of the repetition.
 PROMPT_TOKEN = 1
