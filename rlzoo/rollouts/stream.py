@@ -238,6 +238,7 @@ class RolloutStream:
         pilots = (self.pilots.pieces(data), sum(counts[prompt.id] for prompt in prompts))
         rollouts = add_further_rounds(generator, data, prompts, rollouts, self.observe, *pilots)
         rollouts = self.pilots.add_to(rollouts, prompts, data, generator)
+        rollouts.follows_empty_steps = 0 < data.num_empty_steps == data.rollout_step
         data.count_empty_steps(len(rollouts))
         if data.max_staleness:
             self.log.add_metrics(age_columns(rollouts, "staleness"))

@@ -93,8 +93,8 @@ class RolloutFields:
     # the algorithm supplies a response together with its log-probs, that response also counts as
     # stale.
     token_ages: Annotated[list[Tensor] | None, PerToken("int32", key=None)] = None
-    # True if no earlier rollout step had responses to train on. Only runs with partial rollouts set
-    # this field.
+    # True if no earlier rollout step had responses to train on. That happens with partial rollouts,
+    # and with a sampler that sets `max_step_ratio`.
     follows_empty_steps: Annotated[bool, PerStep()] = False
     # [N] the answer extracted from each response, if any
     answers: Annotated[

@@ -119,6 +119,13 @@ def test_twentieth_empty_step_in_a_row_stops_a_resumed_run():
         resumed.step()
 
 
+def test_first_step_with_responses_counts_as_the_first():
+    """The strict limit on the engine's log-prob gap applies to that step, as do other checks."""
+    simulated = simulate([[0], [0], [3], [0], [3]])
+    steps = [simulated.step() for _ in range(5)]
+    assert [rollouts.is_first for rollouts in steps if len(rollouts)] == [True, False]
+
+
 # --- whole runs -----------------------------------------------------------------------------------
 
 SCRIPTED = f"sampler={__name__}.Scripted"
