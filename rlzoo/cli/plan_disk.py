@@ -116,7 +116,7 @@ def rollouts_size(cfg: DictConfig, inputs: MemoryInputs, work: Work) -> float:
     trained = response + TEACHER_LOGPROB * work.mean if has_teacher else response
     num_trained = (work.responses + work.added) / interval
     num_shown = min(work.validated / cfg.datamodule.val_responses, NUM_SHOWN * work.validations)
-    return num_trained * trained + (work.pilots + num_shown) * response
+    return float(num_trained * trained + (work.pilots + num_shown) * response)
 
 
 def disk_answer(disk: DiskSpace) -> str:
