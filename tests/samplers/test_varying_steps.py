@@ -147,6 +147,16 @@ def test_run_skips_empty_steps_and_ends_at_its_limit(staleness, tmp_path):
     assert rates / rates[0] == pytest.approx([1, 2, 3])
 
 
+@pytest.mark.slow
+@pytest.mark.heavy
+def test_empty_first_step_is_no_sign_of_a_missing_monitor(tmp_path):
+    options = (SCRIPTED, "+sampler.sizes=[[0],[8]]", "limits.max_responses=8")
+    options += ("callbacks.checkpoint.monitor=reward", "engine=transformers", *ONLY_TRAINING)
+    output = warm.passed(tmp_path, *warm.TOY, *options, small=False)
+    assert "was not logged" not in output
+    assert (tmp_path / "checkpoints" / "best.ckpt").exists()
+
+
 class Kills(Callback):
     """Kills all ranks in the fourth rollout step of a run that was not resumed."""
 
