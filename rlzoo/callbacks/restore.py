@@ -35,6 +35,8 @@ class Restore(Callback):
         self.state = copy_small_entries(state)
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        # They are listed first, since a hook may take a tensor out of the checkpoint.
+        tensors = mapped_tensors(large_entries(self.state))
         data: Any = vars(trainer)["datamodule"]
         data.load_state_dict(self.state[type(data).__qualname__], exact=False)
         for callback in vars(trainer)["callbacks"]:
@@ -55,6 +57,5 @@ class Restore(Callback):
                 advance_schedule(config.scheduler, count // config.frequency)
         # Release the state, since it is memory-mapped from a checkpoint that a later save will
         # remove.
-        tensors = mapped_tensors(large_entries(self.state))
         self.state = {}
         unmap_tensors(tensors)

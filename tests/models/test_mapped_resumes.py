@@ -52,7 +52,10 @@ class Overwriter(Callback):
         self.counts = state["counts"].numpy()
 
     def on_load_checkpoint(self, trainer, module, checkpoint):
-        self.weights = dict(list(checkpoint.get("state_dict", {}).items())[:2])
+        # One weight is kept, and another one is also taken out of the checkpoint.
+        if state := checkpoint.get("state_dict"):
+            kept, taken, *_ = state
+            self.weights = {kept: state[kept], taken: state.pop(taken)}
         assert all(is_mapped_from(self.checkpoint, x) for x in self.weights.values())
 
     def on_train_start(self, trainer, module):
@@ -108,6 +111,7 @@ def test_resumed_weights_survive_overwritten_files(tmp_path):
 
 def test_only_weights_and_optimizer_states_are_mapped(tmp_path):
     keys = ("state_dict", "optimizer_states", "module", "reset_reference/average", "callbacks")
+    keys += ("current_model_state",)  # Lightning's WeightAveraging adds this entry.
     state = {key: {"tensor": torch.ones(2)} for key in keys}
     path = tmp_path / "step.ckpt"
 

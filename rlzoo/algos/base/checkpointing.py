@@ -17,6 +17,9 @@ from rlzoo.models.serialization.saving import CheckpointPreparer
 from rlzoo.utils.paths import expand_home
 from rlzoo.utils.ranks import all_gather
 
+# While a checkpoint is restored, this attribute of the Trainer refers to its mapped tensors.
+MAPPED_TENSORS = "rlzoo_mapped_tensors"
+
 
 def dump_checkpoint(
     dump: Callable[..., dict[str, Any]],
@@ -57,6 +60,8 @@ def read_checkpoint(
     checkpoint = trainer._checkpoint_connector._loaded_checkpoint
     # A user's `CheckpointIO` may have read the checkpoint without `torch.load`.
     migrate_checkpoint(checkpoint)
+    # They are listed before any hook runs, since a hook may take a tensor out of the checkpoint.
+    vars(trainer)[MAPPED_TENSORS] = mapped_tensors(large_entries(checkpoint))
     if trainer.state.fn == "fit" and WEIGHTS_ALONE in checkpoint:
         raise UserError(
             f"ckpt_path={checkpoint_path} contains only weights and no optimizer state, so training"
@@ -73,6 +78,7 @@ def release_checkpoint(drop: Callable[[], None], trainer: Trainer) -> None:
 
     The run then no longer depends on the checkpoint's files, which later saves delete or overwrite.
     """
-    tensors = mapped_tensors(large_entries(trainer._checkpoint_connector._loaded_checkpoint))
+    # The attribute is gone if a callback, such as Lightning's tuner, has restored another file.
+    tensors = vars(trainer).pop(MAPPED_TENSORS, [])
     drop()
     unmap_tensors(tensors)

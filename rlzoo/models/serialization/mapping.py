@@ -28,6 +28,7 @@ MOVED_REFERENCE = "reset_reference"
 # The entries of Lightning's and DeepSpeed's files that hold weights or optimizer states.
 LARGE_ENTRIES = {
     *("state_dict", "optimizer_states", MOVED_REFERENCE),
+    "current_model_state",  # Lightning's WeightAveraging adds this entry.
     *("module", "frozen_param_fragments", "optimizer_state_dict"),
 }
 
