@@ -159,14 +159,14 @@ class SharedLoader:
         pickler = TensorPickler()
         try:
             pickler.dump(loaded)
+            tensors = pickler.tensors
+            total = sum(tensor.nbytes for tensor in tensors)
+            allocated = sum(x.nbytes for x in tensors if not is_mapped(x))
+            if allocated <= MIN_ALLOCATED_SHARE * total:
+                return None
             description = self.new_file()
         except Exception as error:  # Pickling a model's own code may raise any exception.
             warn_of_own_copy(error)
-            return None
-        tensors = pickler.tensors
-        total = sum(tensor.nbytes for tensor in tensors)
-        allocated = sum(x.nbytes for x in tensors if not is_mapped(x))
-        if allocated <= MIN_ALLOCATED_SHARE * total:
             return None
         files = [self.new_file()]
         records = []

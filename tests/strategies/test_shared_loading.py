@@ -143,6 +143,15 @@ def test_loader_falls_back_to_own_copy(obstacle, alone, monkeypatch, caplog):
     assert "can't share the model" in caplog.text
 
 
+def test_mapped_weights_need_no_memory_files(alone, monkeypatch, caplog, tmp_path):
+    """As with `resume=weights` under DDP on macOS."""
+    monkeypatch.setattr("rlzoo.logs.machine.IS_LINUX", False)
+    torch.save({"weight": torch.ones(4)}, tmp_path / "last.ckpt")
+    state = load_once(partial(torch.load, tmp_path / "last.ckpt", mmap=True))
+    assert state["weight"].tolist() == [1] * 4
+    assert "can't share the model" not in caplog.text
+
+
 def test_loader_repeats_the_error_without_reading(alone):
     read = mock.Mock(side_effect=UserError("model.path=x is incomplete."))
     loader = SharedLoader()
