@@ -26,7 +26,7 @@ from rlzoo.evaluation.report.comparison.colors import variant_colors
 from rlzoo.evaluation.report.comparison.curves import mean_band, mean_curve
 from rlzoo.evaluation.report.comparison.table import Comparison
 from rlzoo.evaluation.report.diagnosis import diagnose
-from rlzoo.evaluation.report.incentives import incentive_data
+from rlzoo.evaluation.report.incentives import forget_other_analyses, incentive_data
 from rlzoo.evaluation.report.objective import objective_if_known
 from rlzoo.evaluation.report.responses import rollout_data, rounded
 from rlzoo.evaluation.report.runs import (
@@ -36,7 +36,7 @@ from rlzoo.evaluation.report.runs import (
     read_run,
 )
 from rlzoo.evaluation.report.steps import has_verdict, step_groups
-from rlzoo.evaluation.report.stored_files import StoredFile, numbered_files
+from rlzoo.evaluation.report.stored_files import StoredFile, forget_other_files, numbered_files
 from rlzoo.evaluation.statistics import interval_name
 from rlzoo.logs.panels import COST_COLUMNS, COSTS, filled_panels, phase_columns, phase_group
 from rlzoo.logs.prompt_counts import format_share
@@ -68,7 +68,7 @@ def write(
         UserError: a folder is not a run directory, or its run has not finished a rollout step.
     """
     runs = [read_run(folder) for folder in folders]
-    data = page_data(runs, comparison) | {"watched": version}
+    data = page_data(runs, comparison, is_watched=version is not None) | {"watched": version}
     page = files("rlzoo.evaluation.report").joinpath("page")
     parts = {
         "style": page.joinpath("page.css").read_text("utf-8"),
@@ -108,8 +108,21 @@ def page_title(runs: Sequence[Run]) -> str:
     return ", ".join(part for part in parts if part != "none")
 
 
-def page_data(runs: Sequence[Run], comparison: Comparison | None = None) -> dict[str, Any]:
-    """Collects the data that page.js displays."""
+def page_data(
+    runs: Sequence[Run], comparison: Comparison | None = None, is_watched: bool = False
+) -> dict[str, Any]:
+    """Collects the data that page.js displays.
+
+    Args:
+        is_watched: keeps what has been read of all runs for the next refresh. Otherwise only one
+            run is in memory at a time, since a long run takes hundreds of MB.
+    """
+    data_of_runs = []
+    for run in runs:
+        kept = [x.folder for x in runs] if is_watched else [run.folder]
+        forget_other_files(kept)
+        forget_other_analyses(kept)
+        data_of_runs.append(run_data(run, 1 / len(runs)))
     return {
         "about": run_description(runs),
         "provenance": provenance(runs),
@@ -121,7 +134,7 @@ def page_data(runs: Sequence[Run], comparison: Comparison | None = None) -> dict
             if any(any(run.values(cost)) for run in runs)
         },
         "panels": [panel._asdict() for panel in filled_panels([run.metrics for run in runs])],
-        "runs": [run_data(run, 1 / len(runs)) for run in runs],
+        "runs": data_of_runs,
         "compare": comparison and comparison_data(comparison, runs),
     }
 

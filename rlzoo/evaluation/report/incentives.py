@@ -1,6 +1,7 @@
 """Analyses which behaviour the reward favours, for a run's diagnosis and report (docs/why.md)."""
 
 import math
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -149,6 +150,12 @@ def explain(run: Run) -> Explanation | None:
         latest = Analysed(files, analyse(run.folder))
         _analyses[run.folder] = latest
     return latest.explanation
+
+
+def forget_other_analyses(run_dirs: Collection[Path]) -> None:
+    """Frees the analyses of all runs but these."""
+    for run_dir in _analyses.keys() - run_dirs:
+        _analyses.pop(run_dir, None)
 
 
 def is_current(analysed: Analysed, files: list[StoredFile], has_ended: bool) -> bool:

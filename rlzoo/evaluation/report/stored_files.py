@@ -1,7 +1,8 @@
 """Reads a run's Parquet files for a report, which needs very little of most of them.
 
-The charts need a few small columns of every file. These are read once per process, so a refresh of
-`--watch` opens only new files. Texts and tokens are read only for the rows that the page shows.
+The charts need a few small columns of every file. These stay in memory until a page turns to
+other runs, so a refresh of `--watch` opens only new files. Texts and tokens are read only for the
+rows that the page shows.
 
 A file counts as damaged once a read of it fails. Damage in data that nobody reads goes unnoticed.
 """
@@ -103,11 +104,23 @@ _files: dict[Path, tuple[tuple[int, int], StoredFile]] = {}
 def stored_file(path: Path) -> StoredFile:
     """Returns the same object for a path until the file changes, as it may in a resume."""
     path = path.absolute()
-    status = path.stat()
+    try:
+        status = path.stat()
+    except FileNotFoundError:
+        # A resume has removed the file since it was listed, so it is unreadable.
+        return StoredFile(path)
     version = status.st_mtime_ns, status.st_size
     if path not in _files or _files[path][0] != version:
         _files[path] = version, StoredFile(path)
     return _files[path][1]
+
+
+def forget_other_files(run_dirs: Iterable[Path]) -> None:
+    """Frees what has been read of all runs but these."""
+    kept = {run_dir.absolute() for run_dir in run_dirs}
+    for path in [*_files]:
+        if path.parent.parent not in kept:
+            _files.pop(path, None)
 
 
 def numbered_files(folder: Path, kind: str = "step") -> list[tuple[int, StoredFile]]:

@@ -2,6 +2,7 @@
 
 import math
 import shutil
+import weakref
 from argparse import Namespace
 from pathlib import Path
 
@@ -135,3 +136,26 @@ def test_step_that_a_resume_rewrites_is_read_again(run_dir, steps, tmp_path):
     before = page(run_dir)
     shutil.copy(steps[-1], step_file(run_dir, before["rollouts"]["rows"][0]["step"]))
     assert before != page(run_dir) == page(shutil.copytree(run_dir, tmp_path / "copy"))
+
+
+def test_step_that_a_resume_removes_during_a_refresh_is_left_out(run_dir, monkeypatch):
+    read_summary = stored_files.read_summary
+
+    def read_during_resume(file):
+        step_file(run_dir, NUM_STEPS).unlink(missing_ok=True)
+        return read_summary(file)
+
+    monkeypatch.setattr(stored_files, "read_summary", read_during_resume)
+    data = page(run_dir)
+    assert data["budgets"]["steps"] == [*range(1, NUM_STEPS)]
+    assert not damage_evidence(data)
+
+
+@pytest.mark.parametrize("is_watched", [False, True])
+def test_only_a_watched_page_keeps_several_runs_in_memory(steps, tmp_path, is_watched):
+    folders = [tmp_path / name for name in ("first", "second")]
+    for folder in folders:
+        write_run(folder, steps, 2, SHAPE)
+    file = weakref.ref(stored_files.stored_file(step_file(folders[0], 1)))
+    html.write(folders, tmp_path / "report.html", version="1" if is_watched else None)
+    assert (file() is not None) == is_watched
