@@ -30,6 +30,10 @@ class DiskSpace(NamedTuple):
     num_best_weights: int
     export: float
     rollouts: float
+    # If the number of steps is unknown, `rollouts` covers only this many.
+    first_steps: int | None
+    # If the number of steps is unknown, the checkpoints that are kept at this interval don't count.
+    uncounted_interval: int | None
 
     @property
     def total(self) -> float:
@@ -52,7 +56,8 @@ def disk_space(cfg: DictConfig, inputs: MemoryInputs, work: Work | None) -> Disk
     # A teacher that is a moving average of the policy is saved in float32.
     average = 4 * inputs.shape.parameters * setting.average
     interval = node.get("keep_every_n_steps")
-    num_permanent = work.steps // interval if work and interval else 0
+    num_steps = work.steps if work and work.ended_by else None
+    num_permanent = num_steps // interval if num_steps and interval else 0
     return DiskSpace(
         checkpoint=checkpoint_size(inputs, weights) + average,
         # The last checkpoint is deleted only once the next one is complete.
@@ -62,6 +67,8 @@ def disk_space(cfg: DictConfig, inputs: MemoryInputs, work: Work | None) -> Disk
         num_best_weights=2 * node.get("keep_best", 1) if inputs.saves.best_weights else 0,
         export=export_size(inputs) if value_at(cfg, "callbacks.export") else 0,
         rollouts=rollouts_size(cfg, inputs, work) if work else 0,
+        first_steps=work.steps if work and num_steps is None else None,
+        uncounted_interval=interval if num_steps is None else None,
     )
 
 
@@ -123,16 +130,25 @@ def disk_answer(disk: DiskSpace) -> str:
     """Returns a sentence on the run's disk space, and on what it consists of."""
     checkpoints = f"{disk.num_checkpoints:,} checkpoints of {format_size(disk.checkpoint)}"
     best = f"{disk.num_best_weights:,} files of best weights of {format_size(disk.best_weights)}"
+    rollouts = "rollouts"
+    if disk.first_steps is not None:
+        rollouts = f"the rollouts of the first {disk.first_steps:,} steps"
     parts = {
         checkpoints: disk.num_checkpoints,
         best: disk.num_best_weights,
         f"{format_size(disk.export)} for the exported policy": disk.export,
-        f"{format_size(disk.rollouts)} for rollouts": disk.rollouts,
+        f"{format_size(disk.rollouts)} for {rollouts}": disk.rollouts,
     }
     uses = ", ".join(text for text, is_written in parts.items() if is_written)
     if not uses:
         return "The run saves no checkpoints, policy or rollouts."
-    return f"The run needs up to {format_size(disk.total)} of disk space: {uses}."
+    text = f"The run needs up to {format_size(disk.total)} of disk space: {uses}."
+    if disk.uncounted_interval:
+        text += (
+            " In addition, callbacks.checkpoint.keep_every_n_steps keeps another checkpoint every"
+            f" {disk.uncounted_interval:,} steps."
+        )
+    return text
 
 
 def format_size(size: float) -> str:

@@ -133,3 +133,17 @@ def test_disk_space_counts_the_files_that_exist_at_once():
     assert every_step.rollouts == pytest.approx(2 * disk_space(cfg, inputs, work).rollouts)
     off = ("callbacks.checkpoint=null", "callbacks.export=null", "callbacks.rollout_log=null")
     assert disk_space(on_h100(*off), inputs._replace(saves=Saves()), work).total == 0
+
+
+@pytest.mark.parametrize(
+    ("settings", "rollouts"),
+    [
+        (("algo=sft", "max_updates=1000"), ""),
+        ((*STEPS[:4], "limits.max_seconds=86400"), "for the rollouts of the first 4 steps."),
+    ],
+)
+def test_disk_answer_names_what_grows_with_an_unknown_number_of_steps(settings, rollouts):
+    cfg = on_h100(*settings, "callbacks.checkpoint.keep_every_n_steps=2")
+    (sentence,) = (line for line in plan.plan_lines(cfg) if "disk space" in line)
+    assert "disk space: 2 checkpoints" in sentence and rollouts in sentence
+    assert sentence.endswith("keep_every_n_steps keeps another checkpoint every 2 steps.")
