@@ -1,13 +1,11 @@
 """Samplers with `max_step_ratio`, whose rollout steps vary in size."""
 
-import os
 import random
 import signal
 from itertools import accumulate
 
 import numpy as np
 import pytest
-from lightning import Callback
 from lightning.pytorch.callbacks import ModelCheckpoint
 
 import rlzoo
@@ -157,15 +155,6 @@ def test_empty_first_step_is_no_sign_of_a_missing_monitor(tmp_path):
     assert (tmp_path / "checkpoints" / "best.ckpt").exists()
 
 
-class Kills(Callback):
-    """Kills all ranks in the fourth rollout step of a run that was not resumed."""
-
-    def on_train_batch_start(self, trainer, algo, *_):
-        if algo.rollout_step == 3 and trainer.ckpt_path is None:
-            trainer.strategy.barrier()
-            os.kill(os.getpid(), signal.SIGKILL)
-
-
 @pytest.mark.slow
 @pytest.mark.heavy
 @pytest.mark.parametrize("strategy", ["ddp", "deepspeed_zero3"])
@@ -177,7 +166,7 @@ def test_killed_run_on_two_ranks_resumes_exactly(strategy, tmp_path):
     run(tmp_path / "whole", *options)
     used = rlzoo.load(tmp_path / "whole").metrics["responses"]
     assert used.diff().nunique() > 2 and used.iloc[-2] < 150 <= used.iloc[-1]
-    options += (f"+callbacks.kills._target_={__name__}.Kills",)
+    options += ("+callbacks.kills._target_=tests.algos.base.test_stored_responses.Kills",)
     run(tmp_path / "killed", *options, expected=-signal.SIGKILL)
     run(tmp_path / "killed", *options, "ckpt_path=last")
     assert_same_run(tmp_path / "killed", tmp_path / "whole")
