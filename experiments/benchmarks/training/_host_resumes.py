@@ -136,7 +136,7 @@ def compare_resumes(cases: Sequence[str], width: int, layers: int) -> None:
         sizes = json.loads(Path(folder, RESULT).read_text())
     print(f"{parameters:,} parameters; bytes per parameter, of both ranks together")
     print(f"{'':16}{'measured':>10}{'estimated':>11}")
-    figures = {}
+    figures: dict[str, float] = {}
     for case in cases:
         measured, estimated = (round(size / parameters, 2) for size in sizes[case])
         figures |= {f"{case}_measured": measured, f"{case}_estimated": estimated}
