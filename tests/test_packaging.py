@@ -132,8 +132,12 @@ def test_the_lock_is_complete(check: ModuleType) -> None:
 @pytest.mark.slow
 def test_docs_do_not_install_another_project_named_rlzoo() -> None:
     pattern = r"rlzoo\[|pip install (-\S+ )*'?rlzoo($|[^-])"
-    grep = ["git", "grep", "-nE", pattern, "--", ":!tests"]
-    assert subprocess.run(grep, cwd=ROOT, capture_output=True, text=True).stdout == ""
+    grep = ["git", "grep", "-hE", pattern, "--", ":!tests"]
+    text = subprocess.run(grep, cwd=ROOT, capture_output=True, text=True).stdout
+    # The only mentions are sentences that warn against the command.
+    rest, num_warnings = re.subn(r"`pip install rlzoo`[^.\n]* an unrelated project\.", "", text)
+    assert num_warnings > 0
+    assert not re.search(pattern, rest, re.MULTILINE), rest
 
 
 @pytest.mark.parametrize("lock", ["cpu.txt", "cuda.txt"])

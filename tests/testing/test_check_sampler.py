@@ -100,7 +100,7 @@ MISTAKES = {
     wrong_samplers.MixedGroups: "keep returned.*one value for each",
     wrong_samplers.BalancedClasses: "the weight nan",
     wrong_samplers.SecondChance: "`allocate` raised ZeroDivisionError",
-    wrong_samplers.GrowingGroups: "without a limit.*max_responses=None",
+    wrong_samplers.GrowingGroups: "without a limit.*None as the limit",
     wrong_samplers.GradientShare: "`observe` raised TypeError",
     wrong_samplers.PreferShort: "the weight -",
     GlobalRandom: "different global seeds",

@@ -1,8 +1,8 @@
 """CPU time and memory to report on a long run, read its rollouts and summarize a study.
 
     rlzoo bench long_runs [--steps 200] [--prompts 512] [--responses 8] [--tokens 3000]
-    git worktree add /tmp/released b23dd29e
-    rlzoo bench long_runs --against /tmp/released --only report
+    git worktree add ../released b23dd29e
+    rlzoo bench long_runs --against ../released --only report
 
 The run is synthetic. It has random tokens, and its steps are hard links to two files, so it needs
 little disk space. Each task gets a new process:

@@ -277,9 +277,7 @@ def checkpoint_of(run: SimulatedRun) -> dict[str, Any]:
 
 def check_without_limit(trial: Trial) -> None:
     """Tries a few steps with `max_responses=None`. A sampler may require a limit, if it says so."""
-    advice = (
-        "Handle run_usage.max_responses=None, or raise a ValueError that asks for max_responses."
-    )
+    advice = "Handle None as the limit in `run_usage`, or raise a ValueError that asks for a limit."
     with (
         explaining_errors("In a run without a limit on responses", advice),
         suppress(ValueError, UserError),

@@ -176,7 +176,8 @@ def test_curation_of_a_released_version_continues(data, tmp_path):
 
 
 def test_every_stage_can_be_built_and_is_documented():
-    page = (Path(__file__).parents[3] / "docs" / "curation.md").read_text()
+    reference = (Path(__file__).parents[3] / "docs" / "reference" / "settings.md").read_text()
+    page = reference.partition("\n## `rlzoo curate`")[2]
     required = {
         "mix": ["curate.mix.counts={a: 1}"],
         "labelled": ["curate.labelled.value=a"],
