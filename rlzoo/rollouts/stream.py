@@ -207,12 +207,12 @@ class RolloutStream:
         """Tells the sampler how many responses the run has used, and the nearest limit on them."""
         ledger = self.ledger
         limits = self.limits
-        usage = RunUsage(ledger.responses + self.queue.num_responses, limits.max_responses)
+        limit = limits.max_responses
         if limits.max_own_responses is not None:
             # This limit leaves out the responses of `extend_rollouts`, so they raise it here.
-            limit = limits.max_own_responses + ledger.responses - ledger.own_responses
-            usage = usage._replace(max_responses=min(limit, limits.max_responses or limit))
-        self.data.sampler.run_usage = usage
+            raised = limits.max_own_responses + ledger.responses - ledger.own_responses
+            limit = raised if limit is None else min(limit, raised)
+        self.data.sampler.run_usage = RunUsage(ledger.responses + self.queue.num_responses, limit)
 
     def report_graded(self, rollouts: Rollouts) -> None:
         if on_graded := self.generator.on_graded:
@@ -238,7 +238,8 @@ class RolloutStream:
         pilots = (self.pilots.pieces(data), sum(counts[prompt.id] for prompt in prompts))
         rollouts = add_further_rounds(generator, data, prompts, rollouts, self.observe, *pilots)
         rollouts = self.pilots.add_to(rollouts, prompts, data, generator)
-        rollouts.follows_empty_steps = 0 < data.num_empty_steps == data.rollout_step
+        were_all_empty = data.num_empty_steps == data.rollout_step
+        rollouts.follows_empty_steps = data.rollout_step > 0 and were_all_empty
         data.count_empty_steps(len(rollouts))
         if data.max_staleness:
             self.log.add_metrics(age_columns(rollouts, "staleness"))
