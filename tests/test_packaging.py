@@ -38,13 +38,11 @@ def test_the_wheel_holds_every_configuration_file(unpacked_wheel: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_wheel_holds_every_module_and_the_tiny_policy(unpacked_wheel: Path) -> None:
-    package = unpacked_wheel / "rlzoo"
-    for pattern in ("*.py", "*.jsonl"):
-        assert files_under(ROOT / "rlzoo", pattern) == files_under(package, pattern)
-    assert (package / "py.typed").is_file()  # or another's mypy takes all of rlzoo for Any
-    tiny = Path("models") / "tiny"
-    assert files_under(ROOT / "rlzoo" / tiny, "*") == files_under(package / tiny, "*")
+def test_wheel_has_every_file_of_the_package(unpacked_wheel: Path) -> None:
+    listed = subprocess.check_output(["git", "ls-files", "-z"], cwd=ROOT / "rlzoo", text=True)
+    expected = {*listed.split("\0")} & files_under(ROOT / "rlzoo", "*")
+    assert "py.typed" in expected
+    assert expected - files_under(unpacked_wheel / "rlzoo", "*") == set()
 
 
 @pytest.mark.slow
