@@ -322,6 +322,7 @@ def translate_validation(recipe: Recipe, command: Command, updates_per_step: int
         command["data.val_fraction"] = 1e-9
         command["data.min_val_prompts"] = 1
         command["callbacks.validation"] = None
+        command["callbacks.checkpoint.monitor"] = None
         return
     command["data.val_path" if path else "data.val_split"] = path or split
     command["data.val_prompts"] = None

@@ -27,7 +27,8 @@ CASES = {
         "beta=0.04 dtype=bfloat16 max_steps=200 warmup_ratio=0.1 temperature=0.7 data=rows.jsonl",
         "algo.kl_estimator=k3_ratio algo.dual_clip=null algo.optimizer.weight_decay=0.0 seed=42"
         " algo.scheduler.num_warmup_steps=20 +algo.scheduler.num_training_steps=200"
-        " datamodule.temperature=0.7 callbacks.validation=null data=rows.jsonl",
+        " datamodule.temperature=0.7 callbacks.validation=null data=rows.jsonl"
+        " callbacks.checkpoint.monitor=null",
     ),
     "trl_cispo": (f"{TRL} --loss_type cispo --epsilon_high 3", "algo=cispo algo.clip_high=2"),
     "trl_validation": (
