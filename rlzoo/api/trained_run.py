@@ -288,8 +288,8 @@ class TrainedRun:
     def push_to_hub(self, name: str, *, private: bool = True, token: str | None = None) -> str:
         """Uploads the trained model, its model card and settings to the Hugging Face hub.
 
-        The uploaded settings, `policy/rlzoo_config.yaml`, are rewritten without the arguments of
-        your own components, since these may be keys.
+        The uploaded settings, `rlzoo_config.yaml`, lack the arguments of your own components, since
+        these may be keys. Absolute paths in them are shortened to `./NAME`.
 
         Args:
             name: the repository, as OWNER/NAME. It is created if it does not exist.
@@ -299,11 +299,14 @@ class TrainedRun:
             The URL of the commit.
         """
         from rlzoo.export import write_card
+        from rlzoo.export.upload import folder_to_upload
 
-        write_card(self.policy_path, shared_settings(self._stored.settings), self.summary, name)
+        settings = shared_settings(self._stored.settings)
+        write_card(self.policy_path, settings, self.summary, name)
         api = HfApi(token=token)
         api.create_repo(name, private=private, exist_ok=True)
-        return str(api.upload_folder(repo_id=name, folder_path=self.policy_path))
+        with folder_to_upload(self.policy_path, settings) as folder:
+            return str(api.upload_folder(repo_id=name, folder_path=folder))
 
 
 def evaluation_name(settings: Mapping[str, Any]) -> str:

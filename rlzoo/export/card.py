@@ -39,7 +39,8 @@ options = {{"max_new_tokens": {max_tokens}, "tokenizer": generate.tokenizer}}  #
 ```
 
 `rlzoo run --config rlzoo_config.yaml` repeats the run with the settings in this folder.
-An upload lacks the arguments of custom components, such as rewards, so add those yourself.
+An upload lacks the directories of local files and the arguments of custom components, such as
+rewards, so add those yourself.
 """
 
 
