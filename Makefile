@@ -101,14 +101,11 @@ venv: $(STAMP)
 # This file describes torchvision's operators, which do not load beside torch's CPU build, and so it
 # would fail the import. An empty file replaces it: an edit would reach uv's cache through a link.
 TORCHVISION_OPERATORS := .venv/torchvision/torchvision/_meta_registrations.py
-# PyPI's build of torch installs Triton, and torch then imports it before the simulated GPU can turn
-# on its interpreter. So Triton moves to a folder that only the simulated GPU has on its path.
 .venv/.installed: .venv/.installed-run requirements/left_out.txt requirements/check.py \
 		requirements/torchvision.txt requirements/triton.txt
 	$(call stage,Installing all other packages,$(call install,--no-deps -r requirements/cpu.txt) && \
 		$(call install,--no-deps --target .venv/torchvision -r requirements/torchvision.txt) && \
 		rm $(TORCHVISION_OPERATORS) && touch $(TORCHVISION_OPERATORS) && \
-		.venv/bin/uv pip uninstall --quiet --python .venv triton && \
 		$(call install,--no-deps --target .venv/triton -r requirements/triton.txt))
 	@.venv/bin/python requirements/check.py requirements/cpu.txt
 	@rm -f .venv/.installed-cuda && touch .venv/.installed-test $@

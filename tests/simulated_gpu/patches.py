@@ -68,6 +68,7 @@ def enable() -> None:
     folders = [str(STARTUP), *os.environ.get("PYTHONPATH", "").split(os.pathsep), str(ROOT)]
     os.environ["PYTHONPATH"] = os.pathsep.join(dict.fromkeys(filter(None, folders)))
     sys.path.append(str(TRITON))
+    forget_triton()
     gc.set_threshold(20_000)  # as in forked processes: imports make millions of objects
     if folder := os.environ.get("SIMULATED_GPU_LINES"):
         from tests.simulated_gpu.line_records import record_lines
@@ -79,6 +80,17 @@ def enable() -> None:
     sys.meta_path.insert(0, finder)
     for name in imported:
         finder.patch(name)
+
+
+def forget_triton() -> None:
+    """Makes the next import of Triton run again, so that its own functions are interpreted too.
+
+    PyPI's build of torch installs Triton and imports it, so a forked process may already have it.
+    Its compiled extension cannot be loaded twice.
+    """
+    for name in [*sys.modules]:
+        if name.partition(".")[0] == "triton" and not name.startswith("triton._C"):
+            del sys.modules[name]
 
 
 def gpu_names(count: int) -> str:
