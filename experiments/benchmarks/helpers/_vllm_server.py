@@ -27,7 +27,7 @@ MAX_MODEL_LEN = 200
 OPTIONS = ("--dtype", "float32", "--enforce-eager", "--no-enable-chunked-prefill")
 OPTIONS_OF_MEMORY = ("--kv-cache-memory-bytes", str(2**26), "--gpu-memory-utilization", "0.1")
 # CUDA does not work in a forked process, and a new one takes long to import vLLM.
-PROCESSES: Any = multiprocessing.get_context("spawn" if torch.version.cuda else "fork")
+PROCESSES: Any = multiprocessing.get_context("spawn" if torch.cuda.is_available() else "fork")
 
 
 @contextmanager
