@@ -349,10 +349,14 @@ def test_save_memory(capsys):
 
 @pytest.mark.heavy
 @pytest.mark.linux
-def test_load_memory(capsys):
+def test_load_memory(tmp_path):
     """A mixture on each rank would take at least as many models as there are ranks."""
     case = ("--strategies", "fsdp", "--families", "qwen3_moe", "--cases", "full")
-    assert 1 < figures("load_memory", capsys, *case)["fsdp qwen3_moe full"] <= 2
+    # The benchmark forks its ranks, which must not inherit what earlier tests left in this process.
+    program = forked.Program("rlzoo", ["bench", "load_memory", *case], tmp_path / "log.txt")
+    output, _ = program.communicate()
+    assert program.returncode == 0, output
+    assert 1 < json.loads(output.splitlines()[-1])["fsdp qwen3_moe full"] <= 2
 
 
 @pytest.mark.heavy

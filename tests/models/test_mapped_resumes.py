@@ -12,6 +12,7 @@ from lightning.fabric.utilities.cloud_io import get_filesystem
 import rlzoo
 from rlzoo.models.gather import full_state
 from rlzoo.models.serialization.loading import libraries_load_safely
+from rlzoo.models.serialization.mapping import mappable_path
 from tests.helpers import forked, toy_runs
 from tests.rollouts.plain import small_training as own
 
@@ -126,7 +127,7 @@ def test_only_weights_and_optimizer_states_are_mapped(tmp_path):
         for file in (path, stream, lightnings):
             assert mapped_keys(file) == set(keys) - {"callbacks"}
     torch.save(state, path, _use_new_zipfile_serialization=False)
-    assert not mapped_keys(path)
+    assert mappable_path(path) is None
     # A user's CheckpointIO may compress the file. At level 0, it still looks like a zip archive.
     archive = io.BytesIO()
     torch.save(state, archive)

@@ -311,6 +311,7 @@ def lone_image(saved, tmp_path_factory):
     arguments += [f"data.val_path={folder}/rows.jsonl", "limits.max_responses=2", "algo.updates=1"]
     arguments += ["datamodule.prompts_per_epoch=2", "datamodule.responses_per_step=2"]
     arguments += ["algo=reinforce", "datamodule.responses_per_prompt=1"]
+    arguments += ["datamodule.on_overlap=warn"]  # The same two rows are used for validation.
     arguments += ["algo.kl_coef=0.1", "algo.optimizer.eps=1.0", "lr=0.1"]  # steps follow gradients
     warm.passed(folder / "run", *arguments, small=False)
     return arguments, weights(folder / "run")
