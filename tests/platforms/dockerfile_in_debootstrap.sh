@@ -30,7 +30,8 @@ from() {
     debootstrap --variant=minbase bookworm "$ROOT" > "$ROOT/../debootstrap.log"
     # The interpreter that made .venv stands in for the image's.
     python=$(.venv/bin/python -c 'import os, sys; print(os.path.realpath(sys.base_prefix))')
-    cp -a --parents "$python" "$ROOT"
+    mkdir -p "$ROOT$python"
+    cp -a "$python/." "$ROOT$python"
     ln -s "$python/bin/python3.14" "$ROOT/usr/local/bin/python3.14"
     # The root reaches the package indexes as this machine does.
     rm "$ROOT/etc/apt/sources.list"
