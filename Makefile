@@ -250,13 +250,14 @@ lock-cuda: .venv/.created
 	$(call compile,cuda) --python-platform x86_64-manylinux_2_31
 
 # Peers that rlzoo is compared with. Each has an environment of its own that sees .venv's packages
-# through a .pth file, so that it takes torch from there.
+# through a .pth file, so that it takes torch from there. addsitedir includes editable packages.
 PEERS := verl trl openrlhf trinity-rft
 
 build/oracles/%/.installed: tests/oracles/requirements/%.txt $(STAMP)
 	rm -rf $(@D) && .venv/bin/python -m venv $(@D)
 	where='import sysconfig; print(sysconfig.get_path("purelib"))'; \
-		.venv/bin/python -c "$$where" > "$$($(@D)/bin/python -c "$$where")/rlzoo_venv.pth"
+		echo "import site; site.addsitedir('$$(.venv/bin/python -c "$$where")')" \
+		> "$$($(@D)/bin/python -c "$$where")/rlzoo_venv.pth"
 	$(@D)/bin/python -m pip install --no-deps --no-compile --ignore-requires-python -r $< \
 		$(WHEEL_ARGS) $(PIP_ARGS)
 	@touch $@

@@ -53,8 +53,6 @@ from rlzoo_bench import ROOT
 from rlzoo_bench.helpers._interleaved import Ratio, figures, ratio
 from rlzoo_bench.helpers._random_policies import save_policy, write_questions
 
-# TRL's environment finds `rlzoo_bench` only through the checkout's rlzoo.
-TRL_WORKER = "import rlzoo.__main__ as command; command.start('rlzoo_bench.runs._loop_trl')"
 TRL_PYTHON = ROOT / "build" / "oracles" / "trl" / "bin" / "python"
 HEADLINES = {"skewed": "tiny_float32", "equal": "25m_float32", "pretrained": "smollm2"}
 PHASES = ("sampling", "reward", "scoring", "update")
@@ -206,7 +204,7 @@ def own_command() -> list[str]:
 
 def sides(options: argparse.Namespace, base: dict[str, Any]) -> dict[str, tuple[list[str], Any]]:
     """The command and the specification of each side."""
-    other = [str(options.trl), "-c", TRL_WORKER]
+    other = [str(options.trl), "-m", "rlzoo_bench.runs._loop_trl"]
     commands = {"rlzoo": (own_command(), base | {"overrides": options.overrides})}
     base = base | {"microbatch": options.microbatch, "trl": json.loads(options.trl_settings)}
     if base["bf16"] is None:
