@@ -298,11 +298,11 @@ class TrainedRun:
         Returns:
             The URL of the commit.
         """
-        from rlzoo.export import write_card
-        from rlzoo.export.upload import folder_to_upload
+        from rlzoo.export.card import write_readme
+        from rlzoo.export.upload import folder_to_upload, without_directories
 
-        settings = shared_settings(self._stored.settings)
-        write_card(self.policy_path, settings, self.summary, name)
+        settings = without_directories(shared_settings(self._stored.settings))
+        write_readme(self.policy_path, settings, self.summary, name)
         api = HfApi(token=token)
         api.create_repo(name, private=private, exist_ok=True)
         with folder_to_upload(self.policy_path, settings) as folder:

@@ -47,7 +47,15 @@ rewards, so add those yourself.
 def write_card(
     folder: Path, config: Mapping[str, Any], summary: Mapping[str, Any], name: str = "."
 ) -> None:
-    """Writes the model card (README.md) and the run's settings into a model's folder.
+    """Writes the model card and the run's settings into a model's folder; see `write_readme`."""
+    write_readme(folder, config, summary, name)
+    write_settings(folder, config)
+
+
+def write_readme(
+    folder: Path, config: Mapping[str, Any], summary: Mapping[str, Any], name: str
+) -> None:
+    """Writes the model card, README.md, into a model's folder.
 
     A README.md that the user has edited in a run's `policy/` is not overwritten.
 
@@ -64,7 +72,6 @@ def write_card(
         (folder / "README.md").write_text(card, encoding="utf-8")
     elif not foreign_files(folder.parent, [card_name]):
         write_text(folder.parent, card_name, card)
-    write_settings(folder, config)
 
 
 def data_name(config: Mapping[str, Any]) -> str:
@@ -82,7 +89,7 @@ def data_name(config: Mapping[str, Any]) -> str:
 
 
 def model_card(config: Mapping[str, Any], summary: Mapping[str, Any], name: str) -> str:
-    """Returns the text of the model card; see `write_card`."""
+    """Returns the text of the model card; see `write_readme`."""
     _, base = split_base(str(value_at(config, "model.path")))
     data = value_at(config, "data.path")
     dataset = data if isinstance(data, str) and is_hub_name(data) else None

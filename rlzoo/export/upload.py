@@ -1,5 +1,6 @@
 """Prepares a saved policy for the Hub, without the names of the user's directories."""
 
+import glob
 import os
 import re
 import shutil
@@ -10,45 +11,64 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from rlzoo.export.settings import write_settings
-from rlzoo.models.adapter_paths import SEPARATOR
 from rlzoo.models.paths import SETTINGS
-from rlzoo.models.stored_paths import map_texts
+from rlzoo.types.sources import default_names
 
-# Matches the start of an absolute path with a directory. A prompt such as "/no_think" has none.
-ABSOLUTE_PATH = re.compile(r"/[^/\s]+/")
+ABSOLUTE_PATH = re.compile(
+    r"""
+    (?: ^ | (?<=^file://) | (?<=^sqlite:///) | (?<=\+) )  # BASE+ADAPTER has two paths.
+    /[^/\s]+/  # A prompt such as "/no_think" has no directory.
+    [^+]*
+    """,
+    re.VERBOSE,
+)
 
 
 @contextmanager
 def folder_to_upload(policy: Path, settings: Mapping[str, Any]) -> Iterator[Path]:
-    """Yields a temporary folder with links to the policy's files, and settings of its own.
-
-    The policy's settings keep their paths, since an evaluation finds the training data there.
-    """
+    """Yields a temporary folder with links to the policy's files, and with these settings."""
     with TemporaryDirectory(prefix="rlzoo-upload-") as temporary:
         folder = Path(temporary, "policy")
-        ignore = shutil.ignore_patterns(SETTINGS)
-        shutil.copytree(policy.absolute(), folder, ignore=ignore, copy_function=os.symlink)
-        write_settings(folder, without_directories(settings))
+        shutil.copytree(policy.absolute(), folder, copy_function=os.symlink)
+        # Writing through the link would replace the policy's own settings.
+        (folder / SETTINGS).unlink(missing_ok=True)
+        write_settings(folder, settings)
         yield folder
 
 
 def without_directories(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Returns settings in which each absolute path is shortened to `./NAME`.
 
-    A file in the run directory keeps its place within it.
+    A path keeps the directories that tell it apart from the others, those that have wildcards, and
+    its place within the run directory.
     """
     run_dir = PurePath(str(settings.get("run_dir")))
-
-    def shorten(text: str) -> str:
-        if not ABSOLUTE_PATH.match(text):
-            return text
+    paths = [*find_paths(settings)]
+    short_paths = {}
+    for text, unique_name in zip(paths, default_names(paths), strict=True):
         path = PurePath(text)
-        directory = run_dir.parent if path.is_relative_to(run_dir) else path.parent
-        return f"./{path.relative_to(directory)}"
+        first_kept = len(path.parts) - len(PurePath(unique_name).parts)
+        wildcards = [i for i, part in enumerate(path.parts) if glob.escape(part) != part]
+        first_kept = min([first_kept, *wildcards])
+        if path.is_relative_to(run_dir):
+            first_kept = len(run_dir.parts) - 1
+        short_paths[text] = f"./{PurePath(*path.parts[first_kept:])}"
+    return {name: replace_paths(value, short_paths) for name, value in settings.items()}
 
-    def convert(key: str, text: str) -> str:
-        # `BASE+ADAPTER` has two paths.
-        return SEPARATOR.join(map(shorten, text.split(SEPARATOR)))
 
-    shortened: dict[str, Any] = map_texts(dict(settings), convert)
-    return shortened
+def find_paths(node: Any) -> Iterator[str]:
+    if isinstance(node, str):
+        yield from ABSOLUTE_PATH.findall(node)
+    elif isinstance(node, Mapping | list):
+        for item in node.values() if isinstance(node, Mapping) else node:
+            yield from find_paths(item)
+
+
+def replace_paths(node: Any, replacements: Mapping[str, str]) -> Any:
+    if isinstance(node, str):
+        return ABSOLUTE_PATH.sub(lambda match: replacements[match[0]], node)
+    if isinstance(node, Mapping):
+        return {name: replace_paths(item, replacements) for name, item in node.items()}
+    if isinstance(node, list):
+        return [replace_paths(item, replacements) for item in node]
+    return node
