@@ -1,5 +1,6 @@
 """A resume maps its checkpoint's files, and no longer depends on them once it trains."""
 
+import gc
 import gzip
 import io
 from pathlib import Path
@@ -62,6 +63,8 @@ class Overwriter(Callback):
     def on_train_start(self, trainer, module):
         if self.checkpoint is None:
             return
+        # OmegaConf's caught exceptions leave finished frames, with their locals, in cycles.
+        gc.collect()
         assert not is_in_use(self.checkpoint)
         for file in (self.checkpoint, *self.checkpoint.rglob("*")):
             if file.is_file():
