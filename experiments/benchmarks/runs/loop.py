@@ -1,7 +1,7 @@
 """One GRPO rollout step of rlzoo and of TRL's `GRPOTrainer`, in turn, on the same work.
 
     make trl                                         # TRL in an environment of its own
-    rlzoo bench loop --output experiments/speed/loop.jsonl
+    rlzoo bench loop --output loop.jsonl
 
 Both sides have the same policy, prompts, group size, length limit, updates, optimizer, reward and
 threads; each runs in a process of its own that waits before every step until it is told to go on.
