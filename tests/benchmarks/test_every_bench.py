@@ -14,7 +14,7 @@ WITH_OWN_FILE = (
 
 def test_every_bench_is_started_by_a_test():
     smoke = (FOLDER / "test_bench_smoke.py").read_text()
-    started = re.findall(r'(?:figures\(|command\.main\(\[)\s*"(\w+)"', smoke)
+    started = re.findall(r'(?:figures\(|command\.main\(\[|\["bench",)\s*"(\w+)"', smoke)
     for name in WITH_OWN_FILE:
         if ".main([" in (FOLDER / f"test_bench_{name}.py").read_text():
             started.append(name)
