@@ -35,8 +35,9 @@ def test_longer_timeout_keeps_the_finished_runs_of_a_study():
 
 
 def test_rank_that_never_connects_names_the_timeout():
-    timeout = timedelta(seconds=0.01)
-    with pytest.raises(UserError, match="Only 1 of 2 ranks .* strategy.timeout=0.01 "):
+    # The timeout also applies to the store's own start, which a busy machine delays.
+    timeout = timedelta(seconds=0.5)
+    with pytest.raises(UserError, match="Only 1 of 2 ranks .* strategy.timeout=0.5 "):
         with explaining_timeouts(timeout):
             dist.TCPStore("127.0.0.1", 0, world_size=2, is_master=True, timeout=timeout)
 
