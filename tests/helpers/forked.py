@@ -183,11 +183,20 @@ def redirect_output(file: str) -> None:
     os.close(output)
 
 
+def renew_thread_pool() -> None:
+    """Makes torch replace the thread pool that a fork has invalidated, before any thread starts.
+
+    Otherwise, the threads in which transformers loads weights race to replace it, and one can fail.
+    """
+    torch.set_num_threads(torch.get_num_threads())
+
+
 def become(
     argv: list[str], said: str, cwd: str, environment: dict[str, str], leader: int | None
 ) -> None:
     """Turns a forked process into the program."""
     os.setpgid(0, leader or 0)
+    renew_thread_pool()
     redirect_output(said)
     os.chdir(cwd)
     sys.path.insert(0, cwd)  # as python -m has it
@@ -235,4 +244,5 @@ def on_ranks(function: Callable[..., None], arguments: tuple, ranks: int) -> Non
 
 def call_on_rank(rank: int, function: Callable[..., None], arguments: tuple, output: str) -> None:
     redirect_output(output)
+    renew_thread_pool()
     function(rank, *arguments)
