@@ -26,12 +26,13 @@ ABSOLUTE_PATH = re.compile(
 
 @contextmanager
 def folder_to_upload(policy: Path, settings: Mapping[str, Any]) -> Iterator[Path]:
-    """Yields a temporary folder with links to the policy's files, and with these settings."""
+    """Yields a temporary folder with links to the model's files, and with these settings."""
     with TemporaryDirectory(prefix="rlzoo-upload-") as temporary:
         folder = Path(temporary, "policy")
-        shutil.copytree(policy.absolute(), folder, copy_function=os.symlink)
-        # Writing through the link would replace the policy's own settings.
-        (folder / SETTINGS).unlink(missing_ok=True)
+        # `rlzoo export` adds a LoRA adapter, which names a local base model by its absolute path.
+        # The settings get no link, since writing through it would replace the policy's own.
+        ignore = shutil.ignore_patterns("adapter", SETTINGS)
+        shutil.copytree(policy.absolute(), folder, ignore=ignore, copy_function=os.symlink)
         write_settings(folder, settings)
         yield folder
 
