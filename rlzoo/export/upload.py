@@ -12,7 +12,7 @@ from typing import Any
 
 from rlzoo.export.settings import write_settings
 from rlzoo.models.paths import SETTINGS
-from rlzoo.types.sources import default_names
+from rlzoo.types.sources import unique_ending
 
 ABSOLUTE_PATH = re.compile(
     r"""
@@ -40,15 +40,15 @@ def folder_to_upload(policy: Path, settings: Mapping[str, Any]) -> Iterator[Path
 def without_directories(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Returns settings in which each absolute path is shortened to `./NAME`.
 
-    A path keeps the directories that tell it apart from the others, those that have wildcards, and
-    its place within the run directory.
+    A path in the run directory keeps its place there. Any other path keeps the directories that
+    have wildcards, and those that tell it apart from another input of the same name.
     """
     run_dir = PurePath(str(settings.get("run_dir")))
-    paths = [*find_paths(settings)]
+    paths = {text: PurePath(text) for text in find_paths(settings)}
+    inputs = [path for path in paths.values() if not path.is_relative_to(run_dir)]
     short_paths = {}
-    for text, unique_name in zip(paths, default_names(paths), strict=True):
-        path = PurePath(text)
-        first_kept = len(path.parts) - len(PurePath(unique_name).parts)
+    for text, path in paths.items():
+        first_kept = len(path.parts) - len(unique_ending(path, inputs))
         wildcards = [i for i, part in enumerate(path.parts) if glob.escape(part) != part]
         first_kept = min([first_kept, *wildcards])
         if path.is_relative_to(run_dir):

@@ -179,16 +179,17 @@ def default_names(paths: Sequence[str | None]) -> list[str]:
     Parent folders are added as far as needed to tell names apart. A source without a path gets a
     number.
     """
-    parts = [
-        PurePath(SUFFIXES.sub("", path or f"source_{i + 1}")).parts for i, path in enumerate(paths)
-    ]
-    names = []
-    for own in parts:
-        others = [other for other in parts if other != own]
-        depths = range(1, len(own) + 1)
-        depth = next((n for n in depths if all(x[-n:] != own[-n:] for x in others)), len(own))
-        names.append("/".join(own[-depth:]))
-    return names
+    stems = [PurePath(SUFFIXES.sub("", path or f"source_{i + 1}")) for i, path in enumerate(paths)]
+    return ["/".join(unique_ending(stem, stems)) for stem in stems]
+
+
+def unique_ending(path: PurePath, paths: Iterable[PurePath]) -> tuple[str, ...]:
+    """Returns as many of a path's last parts as are needed to tell it apart from the others."""
+    own = path.parts
+    others = [other.parts for other in paths if other != path]
+    depths = range(1, len(own) + 1)
+    depth = next((n for n in depths if all(x[-n:] != own[-n:] for x in others)), len(own))
+    return own[-depth:]
 
 
 def source_key(name: str) -> str:

@@ -18,6 +18,9 @@ from rlzoo.export.upload import folder_to_upload, without_directories
         ("/scratch/jane/run", "./run"),
         ("/scratch/jane/run/logs/vllm.log", "./run/logs/vllm.log"),
         (["/data/a/train.csv", "/data/b/train.csv"], ["./a/train.csv", "./b/train.csv"]),
+        # A run is often named after its data or its model.
+        (["/home/jane/run.jsonl", "/home/jane/run"], ["./run.jsonl", "./run"]),
+        (["/home/jane/math.csv", "/data/math.parquet"], ["./math.csv", "./math.parquet"]),
         ("/data/jane/*/train.csv", "./*/train.csv"),
         ({"address": "http://a/v1", "model": "/a/b"}, {"address": "http://a/v1", "model": "./b"}),
         ("sqlite:////home/jane/mlflow.db", "sqlite:///./mlflow.db"),
