@@ -237,6 +237,19 @@ def kept_log_levels() -> Iterator[None]:
         logger.setLevel(level)
 
 
+@pytest.fixture(scope="module", autouse=True)
+def destroyed_process_group() -> Iterator[None]:
+    """A DeepSpeed run in this process leaves its process group, which later files would join."""
+    yield
+    import torch.distributed as dist
+
+    if dist.is_initialized():
+        from deepspeed import comm
+
+        # DeepSpeed's function also makes it forget the groups that it has cached.
+        (comm if comm.is_initialized() else dist).destroy_process_group()
+
+
 @pytest.fixture(scope="session", autouse=True)
 def one_thread() -> None:
     """What is computed here is so small that a second thread costs more."""

@@ -196,6 +196,8 @@ def evaluate_model(cfg: DictConfig) -> None:
         longest = max(suite.params.max_response_tokens for suite in suites.values())
         prompt_tokens = source.run.value("datamodule.max_prompt_tokens")
         environment.max_context_tokens = context_tokens(prompt_tokens, longest, tokenizer)
+    # A process group that exists already belongs to the calling program, which may train again.
+    had_process_group = dist.is_initialized()
     start_processes(cfg.trainer, has_remote_host(cfg.engine.get("addresses") or ()))
     if cfg.model.dtype == "auto":
         cfg.model.dtype = "float32" if cfg.trainer.accelerator == "cpu" else "bfloat16"
@@ -227,7 +229,7 @@ def evaluate_model(cfg: DictConfig) -> None:
     finally:
         if lock is not None:
             unlock(lock)
-        if dist.is_initialized():
+        if dist.is_initialized() and not had_process_group:
             dist.destroy_process_group()
 
 

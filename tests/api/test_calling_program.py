@@ -129,6 +129,15 @@ def test_evaluate_takes_the_data_that_train_takes(run_dir, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.deepspeed
+def test_deepspeed_trains_again_after_an_evaluation(tmp_path):
+    """DeepSpeed keeps using the process group of its first run."""
+    settings = (*warm.TOY, "strategy=deepspeed_zero2", "limits.max_responses=16", "report=false")
+    rlzoo.train(*settings, run_dir=tmp_path / "first").evaluate(ROWS, **SHORT)
+    assert rlzoo.train(*settings, run_dir=tmp_path / "second").summary["responses"] == 16
+
+
+@pytest.mark.slow
 def test_rollouts_has_a_row_for_each_response(run_dir):
     run = rlzoo.load(run_dir)
     assert len(run.rollouts) == run.summary["responses"] == 16
