@@ -1,6 +1,7 @@
 """`UserError`, `EnvironmentFailure`, and helpers for error messages."""
 
 import errno
+import functools
 import os
 import re
 import shlex
@@ -126,6 +127,7 @@ def first_line(error: BaseException) -> str:
     return next((line.strip() for line in lines if line.strip()), repr(error))
 
 
+@functools.cache
 def is_user_code(file: str) -> bool:
     """Returns whether a source file is outside Python's library, installed packages and rlzoo."""
     path = Path(file)
