@@ -156,7 +156,7 @@ has_torch = "torch" in sys.modules
 from generators.algorithm_settings import algorithm_sections
 from rlzoo.config.assembly.algorithm import build_algorithm
 from rlzoo.config.assembly.run_config import make_config
-from rlzoo.loop.run_record import command_record
+from rlzoo.config.records import command_record
 from rlzoo.records.comparison import compare
 
 algos = [build_algorithm(cfg) for cfg in configs]

@@ -87,6 +87,9 @@ def as_launched(rank, port, folder, name):
 
 def as_launcher(rank, folder, name):
     """A process in which Lightning starts the ranks. Only ddp_spawn itself imports all anew."""
+    # Unlike a user's launcher, this process is a fork. The CUDA build of torch marks it as unable
+    # to use CUDA, and Lightning would then refuse to fork, even for a run on CPUs.
+    torch.cuda._is_in_bad_fork = lambda: False
     with nullcontext() if name == "ddp_spawn" else forks_for_spawn():
         train(folder, strategy=name, devices=2)
 
