@@ -1,5 +1,5 @@
 # Written by tests/compatibility/record_interface.py.
-version: 0.11.0
+version: 0.12.0
 names:
   rlzoo.Auto: [pool, power, discount]
   rlzoo.AvgAtK: []
@@ -135,10 +135,11 @@ names:
   rlzoo.RolloutDataModule: [data, tokenizer, sampler, reward, engine, template, tools, environment, agent,
     model, trust_remote_code, prompts_per_epoch, responses_per_prompt, responses_per_step, refresh_every,
     max_prompt_tokens, max_response_tokens, on_too_long, on_overlap, temperature, top_p, top_k, allow_truncated_sampling,
-    stop, val_responses, val_temperature, val_top_p, val_top_k, val_max_response_tokens, prefetch, max_staleness,
-    partial_rollout_tokens, offload_trainer, replay, seed]
+    end_of_turn, stop, val_responses, val_temperature, val_top_p, val_top_k, val_max_response_tokens,
+    prefetch, max_staleness, partial_rollout_tokens, offload_trainer, replay, seed]
   rlzoo.RolloutDataModule.rollout_metrics: []
   rlzoo.RolloutDataModule.rollouts: [self, policy]
+  rlzoo.RolloutDataModule.save_policy: [self, directory]
   rlzoo.SAPO: [policy, optimizer, lr, lora, positive_temperature, negative_temperature, clip_low, clip_high,
     dual_clip, scale_by_std, singleton, group_size, mixed_groups_only, teacher, teacher_column, teacher_coef,
     teachers, scheduler, quantization, updates, passes, aggregation, rejected, reward_scale, kl_coef,
@@ -158,7 +159,7 @@ names:
   rlzoo.Sampler.state_dict: [self]
   rlzoo.Sampler.weigh: [self, rollouts]
   rlzoo.Source: [data, weight, reward, template, name]
-  rlzoo.TrainedRun: [run_dir, untrusted]
+  rlzoo.TrainedRun: [run_dir, untrusted, stored]
   rlzoo.TrainedRun.config: []
   rlzoo.TrainedRun.evaluate: [self]
   rlzoo.TrainedRun.generate: [self, questions]
@@ -255,13 +256,12 @@ names:
   rlzoo.compare: [reference, against, final_validations]
   rlzoo.config.environment_class: []
   rlzoo.config.environment_class.import_path: [path]
-  rlzoo.config.records.Record: [settings, effects, implied, digests, version, config, working_directory]
   rlzoo.data.prompts: []
   rlzoo.data.prompts.FilePrompts: [path, question_column, answer_column, subset, split, revision, val_path,
     val_split, test_path, test_split, val_fraction, test_fraction, solution_column, id_column, tolerance_column,
     options_column, system_column, tools_column, template_arguments_column, image_column, image_folder,
-    fetch_images, source_column, weights, file_format, answer_format, skip_totals, parser_version, on_bad_row,
-    max_prompts, val_prompts, min_val_prompts, environment, seed, template]
+    fetch_images, source_column, weights, file_format, answer_format, skip_totals, on_bad_row, max_prompts,
+    val_prompts, min_val_prompts, environment, seed, template]
   rlzoo.data.tasks.arithmetic: []
   rlzoo.data.tasks.arithmetic.ArithmeticPrompts: [num_train, num_val, num_test, seed, families, levels,
     template]
@@ -291,7 +291,7 @@ names:
   rlzoo.engines.base.stop_strings_of: [request, params]
   rlzoo.engines.capabilities.Capabilities: [runs_in_own_process, asleep, tensor_parallel, max_rows, kv_cache_gb,
     gpu_memory_share, kv_cache_dtype, speculative_method, dtype, dtype_advice, follow, use_float32_head,
-    start_early, reserve_context, takes_follow_ups, class_name, use_routes]
+    start_early, reserve_context, takes_follow_ups, class_name, use_routes, has_remote_servers]
   rlzoo.engines.servers.guard.RequireKey: [app]
   rlzoo.environments.agents: []
   rlzoo.environments.agents.Agent: [target, max_turns, max_tokens, seconds, max_episodes, describe, max_failures,
@@ -322,7 +322,7 @@ names:
   rlzoo.learning.losses.clipped_surrogate_loss: [logprobs, old_logprobs, advantages, weights, clip_low,
     clip_high, dual_clip]
   rlzoo.learning.losses.kl_estimate: [logprobs, other_logprobs, estimator]
-  rlzoo.learning.losses.kl_to_reference: [logprobs, ref_logprobs, weights, estimator]
+  rlzoo.learning.losses.kl_to_reference: [logprobs, ref_logprobs, weights, estimator, old_logprobs]
   rlzoo.learning.losses.policy_log_ratio: [logprobs, old_logprobs, weights]
   rlzoo.learning.losses.token_level: [method]
   rlzoo.learning.losses.zero_without_advantage: [method]
@@ -335,7 +335,7 @@ names:
   rlzoo.learning.traits.Traits: [responses_per_unit, has_separate_critic, needs_reference_model, teacher_models,
     uses_rewards, splits_kl, supports_auto_lr, has_group_schedules, loads_critic, compares_distributions,
     average_rate, is_own_teacher, keeps_gradients]
-  rlzoo.load: [run_dir, untrusted]
+  rlzoo.load: [run_dir, untrusted, trust_remote_code, stored]
   rlzoo.logs.limits: []
   rlzoo.logs.limits.AddedResponses: [number, length, trains]
   rlzoo.logs.limits.Limits: [max_responses, max_tokens, max_seconds, max_updates, max_own_responses]
@@ -349,6 +349,7 @@ names:
   rlzoo.loop.supervised.SFTDataModule: [source, tokenizer, corpus, rollouts, assistant_turns, end_of_turn,
     loss_keys, batch_size, updates_per_step, group_by_length, max_prompt_tokens, max_response_tokens,
     on_too_long, on_overlap, seed]
+  rlzoo.microbatched_loss: [module, rollouts, loss_fn, max_tokens, needs_forward]
   rlzoo.models.defaults: []
   rlzoo.models.distributions: []
   rlzoo.models.distributions.response_top_k: [policy, batch, temperature, k, hidden]
@@ -366,17 +367,19 @@ names:
   rlzoo.models.logprobs.response_scores: [policy, batch, temperature, hidden, entropy_gradient]
   rlzoo.models.policy: []
   rlzoo.models.policy.load_frozen: [path, dtype, attention, trust_remote_code, init_from, quantization,
-    images, base_model, is_continued]
+    images, base_model, ignore_adapter, is_continued]
   rlzoo.models.policy.load_policy: [path, dtype, attention, gradient_checkpointing, trust_remote_code,
-    init_from, lora, quantization, images, base_model]
+    init_from, lora, quantization, images, base_model, ignore_adapter]
   rlzoo.models.rounding: []
   rlzoo.models.tokenizer: []
   rlzoo.models.tokenizer.load_tokenizer: [path, trust_remote_code, tokenizer_path]
   rlzoo.models.tokenizer.response_text: [tokenizer, token_ids, end_ids]
   rlzoo.per_response: [function]
+  rlzoo.records.record.Record: [settings, effects, implied, digests, version, config, working_directory,
+    schema]
   rlzoo.rewards.base: []
   rlzoo.rewards.base.Reward: []
-  rlzoo.rewards.base.Scores: [rewards, verdicts, answers, parts]
+  rlzoo.rewards.base.Scores: [rewards, verdicts, answers, parts, logged_texts]
   rlzoo.rewards.base.Verdict: []
   rlzoo.rewards.classifier.Classifier: [model, label, only_response, batch_size, device]
   rlzoo.rewards.code.CodeReward: [column, partial, max_tests, isolation, seconds_per_program, memory_mb,
@@ -388,7 +391,7 @@ names:
   rlzoo.rewards.judges.rubric_judge.RubricJudge: [address, model, instructions, options, api_key_variable,
     cache, max_requests, max_tokens, concurrency, timeout, column]
   rlzoo.rewards.math.grade: [reference, response, question, rounded_references]
-  rlzoo.rewards.math.majority_vote.MajorityVote: []
+  rlzoo.rewards.math.majority_vote.MajorityVote: [wrong, rounded_references, reads_opened_thought]
   rlzoo.rewards.math.verifier: []
   rlzoo.rewards.math.verifier.MathReward: [wrong, rounded_references, reads_opened_thought]
   rlzoo.rewards.parts.boxed: [prompts, texts, truncated]
@@ -412,6 +415,7 @@ names:
   rlzoo.samplers.GVM: [alpha, beta, n_min, n_max, unsolved, power, shrink, max_accept_rate, min_accepted,
     rounding, weighting, max_weight, discount, pilots, reuse, logprob, average, norm_of, cost]
   rlzoo.samplers.ReinforceAda: [until, group_size, per_round, max_rounds]
+  rlzoo.samplers.RunUsage: [responses, max_responses]
   rlzoo.samplers.Sampler: []
   rlzoo.samplers.Speed: [first, n_max]
   rlzoo.samplers.TwoRounds: [first, n_max, discount]
@@ -430,10 +434,12 @@ names:
   rlzoo.testing.Explanation.save: [self, path]
   rlzoo.testing.LAWS: []
   rlzoo.testing.check_algorithm: [cls, skip, strategies, datamodule]
+  rlzoo.testing.check_sampler: [sampler, responses_per_prompt, responses_per_step, prompts]
   rlzoo.testing.explain_algorithm: [cls, beside, datamodule]
   rlzoo.train: [algo, sampler, model, tokenizer, data, reward, tools, environment, agent, callbacks]
   rlzoo.types: []
-  rlzoo.types.BatchRow: [prompt_ids, response_ids, tokens, generated, media_hash, spans, images, routes]
+  rlzoo.types.BatchRow: [prompt_ids, response_ids, tokens, generated, media_hash, spans, images, routes,
+    truncation, sampling_mask]
   rlzoo.types.Credit: [advantages, targets]
   rlzoo.types.NormOf: []
   rlzoo.types.PolicyFactory: []
@@ -452,7 +458,8 @@ names:
     answers, generated, episodes, parts, weights, sampler_mask, selected, shared_tokens, advantages, needs_forward,
     scores, stored_mask, with_stored, turns, score_records, ungraded_mask, pilot_counts, training_record,
     shaped_rewards, added_mask, given_tokens, lacks_logprobs, serial_numbers, has_assigned_reward, attached,
-    before_extension, routes, prompt_routes, baseline_mask]
+    before_extension, routes, prompt_routes, baseline_mask, logged_texts, stopped_in_thought, top_k, top_p,
+    mask_ids, mask_counts]
   rlzoo.types.Rollouts.at: [self, indices]
   rlzoo.types.Rollouts.correct: []
   rlzoo.types.Rollouts.excluded: []
@@ -499,19 +506,19 @@ settings: [algo.aggregation, algo.baseline, algo.beta, algo.chosen_must_be_corre
   ckpt_path, critic_lr, data.answer_column, data.answer_format, data.chain_of_thought, data.families,
   data.fetch_images, data.file_format, data.id_column, data.image_column, data.image_folder, data.levels,
   data.max_letters, data.max_prompts, data.min_letters, data.min_val_prompts, data.num_test, data.num_train,
-  data.num_val, data.on_bad_row, data.options_column, data.parser_version, data.path, data.question_column,
-  data.revision, data.seed, data.shared.answer_column, data.shared.answer_format, data.shared.id_column,
-  data.shared.max_prompts, data.shared.min_val_prompts, data.shared.num_test, data.shared.num_train, data.shared.num_val,
-  data.shared.on_bad_row, data.shared.options_column, data.shared.question_column, data.shared.solution_column,
-  data.shared.system_column, data.shared.template_arguments_column, data.shared.test_fraction, data.shared.test_path,
-  data.shared.tools_column, data.shared.val_fraction, data.shared.val_path, data.shared.val_prompts, data.skip_totals,
-  data.solution_column, data.source_column, data.sources, data.split, data.subset, data.system_column,
-  data.tasks, data.template.apply_chat_template, data.template.arguments, data.template.chats_alone, data.template.date,
-  data.template.max_image_pixels, data.template.only_with_answer, data.template.system, data.template.user_prefix,
-  data.template.user_suffix, data.template_arguments_column, data.test_fraction, data.test_path, data.test_split,
-  data.tolerance_column, data.tools_column, data.val_fraction, data.val_path, data.val_prompts, data.val_split,
-  data.weights, datamodule.allow_truncated_sampling, datamodule.assistant_turns, datamodule.batch_size,
-  datamodule.corpus, datamodule.end_of_turn, datamodule.group_by_length, datamodule.loss_keys, datamodule.max_prompt_tokens,
+  data.num_val, data.on_bad_row, data.options_column, data.path, data.question_column, data.revision,
+  data.seed, data.shared.answer_column, data.shared.answer_format, data.shared.id_column, data.shared.max_prompts,
+  data.shared.min_val_prompts, data.shared.num_test, data.shared.num_train, data.shared.num_val, data.shared.on_bad_row,
+  data.shared.options_column, data.shared.question_column, data.shared.solution_column, data.shared.system_column,
+  data.shared.template_arguments_column, data.shared.test_fraction, data.shared.test_path, data.shared.tools_column,
+  data.shared.val_fraction, data.shared.val_path, data.shared.val_prompts, data.skip_totals, data.solution_column,
+  data.source_column, data.sources, data.split, data.subset, data.system_column, data.tasks, data.template.apply_chat_template,
+  data.template.arguments, data.template.chats_alone, data.template.date, data.template.max_image_pixels,
+  data.template.only_with_answer, data.template.system, data.template.user_prefix, data.template.user_suffix,
+  data.template_arguments_column, data.test_fraction, data.test_path, data.test_split, data.tolerance_column,
+  data.tools_column, data.val_fraction, data.val_path, data.val_prompts, data.val_split, data.weights,
+  datamodule.allow_truncated_sampling, datamodule.assistant_turns, datamodule.batch_size, datamodule.corpus,
+  datamodule.end_of_turn, datamodule.group_by_length, datamodule.loss_keys, datamodule.max_prompt_tokens,
   datamodule.max_response_tokens, datamodule.max_staleness, datamodule.offload_trainer, datamodule.on_overlap,
   datamodule.on_too_long, datamodule.partial_rollout_tokens, datamodule.prompts_per_epoch, datamodule.refresh_every,
   datamodule.responses_per_prompt, datamodule.responses_per_step, datamodule.rollouts, datamodule.stop,
@@ -523,42 +530,42 @@ settings: [algo.aggregation, algo.baseline, algo.beta, algo.chosen_must_be_corre
   engine.sleep_level, engine.tensor_parallel, engine.timeout, engine.transfer, environment.describe, environment.describe_format,
   environment.isolation, environment.max_episodes, environment.max_failures, environment.max_result_chars,
   environment.max_tokens, environment.max_turns, environment.memory_mb, environment.score_at_turn_limit,
-  environment.seconds, environment.target, environment.threads, environment.tools, eval.NAME.by, eval.NAME.every,
-  eval.NAME.files, eval.NAME.k, eval.NAME.math_verify, eval.NAME.max_response_tokens, eval.NAME.path,
-  eval.NAME.split, eval.NAME.stop, eval.NAME.temperature, eval.NAME.top_k, eval.NAME.top_p, init_from,
-  limits.max_own_responses, limits.max_responses, limits.max_seconds, limits.max_tokens, limits.max_updates,
+  environment.seconds, environment.target, environment.threads, environment.tools, eval.NAME.by, eval.NAME.end_of_turn,
+  eval.NAME.every, eval.NAME.files, eval.NAME.k, eval.NAME.math_verify, eval.NAME.max_response_tokens,
+  eval.NAME.path, eval.NAME.split, eval.NAME.stop, eval.NAME.temperature, eval.NAME.top_k, eval.NAME.top_p,
+  init_from, limits.max_own_responses, limits.max_responses, limits.max_seconds, limits.max_tokens, limits.max_updates,
   logger.csv.filename, logger.mlflow.experiment_name, logger.mlflow.rollouts_every, logger.mlflow.title,
   logger.mlflow.tracking_uri, logger.tensorboard.name, logger.tensorboard.version, logger.wandb.entity,
   logger.wandb.mode, logger.wandb.project, logger.wandb.rollouts_every, logger.wandb.title, lr, model.attention,
-  model.base_model, model.dtype, model.gradient_checkpointing, model.images, model.lora, model.path, model.quantization,
-  model.trust_remote_code, num_threads, pipeline, plan, replay, report, resume, reward.correct_above,
-  reward.max_unverifiable, reward.on_verifier_trouble, reward.parts.accuracy.max_answer_chars, reward.parts.accuracy.memory_mb,
-  reward.parts.accuracy.num_workers, reward.parts.accuracy.reads_opened_thought, reward.parts.accuracy.recycle_after,
-  reward.parts.accuracy.rounded_references, reward.parts.accuracy.seconds_per_answer, reward.parts.accuracy.weight,
-  reward.parts.accuracy.wrong, reward.parts.classifier.batch_size, reward.parts.classifier.device, reward.parts.classifier.label,
-  reward.parts.classifier.model, reward.parts.classifier.only_response, reward.parts.classifier.weight,
-  reward.parts.code.column, reward.parts.code.files_mb, reward.parts.code.isolation, reward.parts.code.max_processes,
-  reward.parts.code.max_tests, reward.parts.code.memory_mb, reward.parts.code.num_workers, reward.parts.code.output_kb,
-  reward.parts.code.partial, reward.parts.code.seconds_per_program, reward.parts.code.weight, reward.parts.cosine.max_length,
-  reward.parts.cosine.right, reward.parts.cosine.weight, reward.parts.cosine.wrong, reward.parts.custom.weight,
-  reward.parts.environment.weight, reward.parts.format.weight, reward.parts.hashes.weight, reward.parts.judge.address,
-  reward.parts.judge.api_key_variable, reward.parts.judge.cache, reward.parts.judge.column, reward.parts.judge.concurrency,
-  reward.parts.judge.instructions, reward.parts.judge.max_requests, reward.parts.judge.max_tokens, reward.parts.judge.model,
-  reward.parts.judge.options, reward.parts.judge.seed, reward.parts.judge.timeout, reward.parts.judge.val_instructions,
-  reward.parts.judge.weight, reward.parts.leading_number.weight, reward.parts.overlong.buffer, reward.parts.overlong.max_length,
-  reward.parts.overlong.weight, reward.parts.vote.max_answer_chars, reward.parts.vote.memory_mb, reward.parts.vote.num_workers,
-  reward.parts.vote.reads_opened_thought, reward.parts.vote.recycle_after, reward.parts.vote.rounded_references,
-  reward.parts.vote.seconds_per_answer, reward.parts.vote.weight, reward.parts.vote.wrong, reward.truncated,
-  reward.verdict, reward.whole_text, run_dir, sampler.alpha, sampler.average, sampler.beta, sampler.chance,
-  sampler.cost, sampler.discount, sampler.first, sampler.group_size, sampler.logprob, sampler.max_accept_rate,
-  sampler.max_rounds, sampler.max_weight, sampler.min_accepted, sampler.n_max, sampler.n_min, sampler.norm_of,
-  sampler.oversample, sampler.per_round, sampler.pilots, sampler.pool, sampler.power, sampler.reuse, sampler.rounding,
-  sampler.shrink, sampler.target, sampler.unsolved, sampler.until, sampler.weighting, seed, strategy.offload,
-  strategy.options, strategy.persistence_threshold, strategy.stage, strategy.timeout, tokenizer, trainer.accelerator,
-  trainer.deterministic, trainer.devices, trainer.enable_checkpointing, trainer.enable_model_summary,
-  trainer.enable_progress_bar, trainer.gradient_clip_val, trainer.limit_val_batches, trainer.log_every_n_steps,
-  trainer.max_epochs, trainer.num_nodes, trainer.num_sanity_val_steps, trainer.precision, trainer.use_distributed_sampler,
-  trial, val_every]
+  model.base_model, model.dtype, model.gradient_checkpointing, model.ignore_adapter, model.images, model.lora,
+  model.path, model.quantization, model.trust_remote_code, num_threads, pipeline, plan, replay, report,
+  resume, reward.correct_above, reward.max_unverifiable, reward.on_verifier_trouble, reward.parts.accuracy.max_answer_chars,
+  reward.parts.accuracy.memory_mb, reward.parts.accuracy.num_workers, reward.parts.accuracy.reads_opened_thought,
+  reward.parts.accuracy.recycle_after, reward.parts.accuracy.rounded_references, reward.parts.accuracy.seconds_per_answer,
+  reward.parts.accuracy.weight, reward.parts.accuracy.wrong, reward.parts.classifier.batch_size, reward.parts.classifier.device,
+  reward.parts.classifier.label, reward.parts.classifier.model, reward.parts.classifier.only_response,
+  reward.parts.classifier.weight, reward.parts.code.column, reward.parts.code.files_mb, reward.parts.code.isolation,
+  reward.parts.code.max_processes, reward.parts.code.max_tests, reward.parts.code.memory_mb, reward.parts.code.num_workers,
+  reward.parts.code.output_kb, reward.parts.code.partial, reward.parts.code.seconds_per_program, reward.parts.code.weight,
+  reward.parts.cosine.max_length, reward.parts.cosine.right, reward.parts.cosine.weight, reward.parts.cosine.wrong,
+  reward.parts.custom.weight, reward.parts.environment.weight, reward.parts.format.weight, reward.parts.hashes.weight,
+  reward.parts.judge.address, reward.parts.judge.api_key_variable, reward.parts.judge.cache, reward.parts.judge.column,
+  reward.parts.judge.concurrency, reward.parts.judge.instructions, reward.parts.judge.max_requests, reward.parts.judge.max_tokens,
+  reward.parts.judge.model, reward.parts.judge.options, reward.parts.judge.seed, reward.parts.judge.timeout,
+  reward.parts.judge.val_instructions, reward.parts.judge.weight, reward.parts.leading_number.weight,
+  reward.parts.overlong.buffer, reward.parts.overlong.max_length, reward.parts.overlong.weight, reward.parts.vote.max_answer_chars,
+  reward.parts.vote.memory_mb, reward.parts.vote.num_workers, reward.parts.vote.reads_opened_thought,
+  reward.parts.vote.recycle_after, reward.parts.vote.rounded_references, reward.parts.vote.seconds_per_answer,
+  reward.parts.vote.weight, reward.parts.vote.wrong, reward.truncated, reward.verdict, reward.whole_text,
+  run_dir, sampler.alpha, sampler.average, sampler.beta, sampler.chance, sampler.cost, sampler.discount,
+  sampler.first, sampler.group_size, sampler.logprob, sampler.max_accept_rate, sampler.max_rounds, sampler.max_weight,
+  sampler.min_accepted, sampler.n_max, sampler.n_min, sampler.norm_of, sampler.oversample, sampler.per_round,
+  sampler.pilots, sampler.pool, sampler.power, sampler.reuse, sampler.rounding, sampler.shrink, sampler.target,
+  sampler.unsolved, sampler.until, sampler.weighting, seed, strategy.offload, strategy.options, strategy.persistence_threshold,
+  strategy.stage, strategy.timeout, tokenizer, trainer.accelerator, trainer.deterministic, trainer.devices,
+  trainer.enable_checkpointing, trainer.enable_model_summary, trainer.enable_progress_bar, trainer.gradient_clip_val,
+  trainer.limit_val_batches, trainer.log_every_n_steps, trainer.max_epochs, trainer.num_nodes, trainer.num_sanity_val_steps,
+  trainer.precision, trainer.use_distributed_sampler, trial, val_every]
 choices: [algo/cispo, algo/clipped, algo/dapo, algo/dppo, algo/dr_grpo, algo/gdpo, algo/gigpo, algo/grpo,
   algo/gspo, algo/hdpo, algo/iterative_dpo, algo/luffy, algo/maxrl, algo/opd, algo/opsd, algo/opsd_paper,
   algo/ppo, algo/raft, algo/raft_pp, algo/raft_pp_clip_higher, algo/raft_pp_no_clip, algo/reinforce, algo/reinforce_mean_zero,
