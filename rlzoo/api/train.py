@@ -52,7 +52,7 @@ from rlzoo.launch.run_dir import unchanged_if_refused
 from rlzoo.logs.run_folder import INPUTS, Content, folder_content
 from rlzoo.models.freeing import free_large_algorithms
 from rlzoo.records import local
-from rlzoo.utils.cluster import is_first, launchers_rank, srun_ranks, under_torchrun
+from rlzoo.utils.cluster import is_first, launchers_rank, srun_ranks, torchrun_settings, under_torchrun
 from rlzoo.utils.launch_checks import check_processes
 from rlzoo.utils.own_files import reserve
 from rlzoo.utils.plain_values import leaves
@@ -329,11 +329,7 @@ def trainer_choice(has_gpu: bool) -> dict[str, Any]:
     """
     if srun_ranks() and has_gpu and not under_torchrun():
         return {"trainer": "slurm"}
-    choice: dict[str, Any] = {"trainer": "gpu" if has_gpu else "cpu"}
-    if under_torchrun():
-        size, devices = (int(os.environ[name]) for name in ("WORLD_SIZE", "LOCAL_WORLD_SIZE"))
-        choice |= {"trainer.devices": devices, "trainer.num_nodes": size // devices}
-    return choice
+    return {"trainer": "gpu" if has_gpu else "cpu", **torchrun_settings()}
 
 
 def recipe_devices(overrides: Sequence[str], settings: Mapping[str, Any]) -> list[str]:

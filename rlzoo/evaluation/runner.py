@@ -220,12 +220,16 @@ def evaluate_model(cfg: DictConfig) -> None:
             generate_responses(cfg, suites, missing, about, tokenizer, bars, environment)
         else:
             bars.print_line("All responses have already been generated.")
-        if is_first():
+
+        def write_results() -> None:
             write_labels(cfg, dict.fromkeys(suites, cfg), trained, tokenizer)
             reported = {
                 name: Reported(s.k, s.by, s.math_verify, s.prompts) for name, s in suites.items()
             }
             write_metrics(run_dir, reported, tokenizer, bars)
+
+        # The other ranks wait, since their callers read the results.
+        on_first_rank(write_results)
     finally:
         if lock is not None:
             unlock(lock)

@@ -41,6 +41,14 @@ def under_torchrun() -> bool:
     return all(name in os.environ for name in TORCHRUN)
 
 
+def torchrun_settings() -> dict[str, int]:
+    """Returns the trainer settings for the processes that torchrun has started, if it has."""
+    if not under_torchrun():
+        return {}
+    size, devices = (int(os.environ[name]) for name in ("WORLD_SIZE", "LOCAL_WORLD_SIZE"))
+    return {"trainer.devices": devices, "trainer.num_nodes": size // devices}
+
+
 def slurm_tasks() -> int:
     """Returns the number of tasks in this SLURM step or job, or 1 outside SLURM."""
     return int(os.environ.get("SLURM_NTASKS", 1))
