@@ -52,7 +52,13 @@ from rlzoo.launch.run_dir import unchanged_if_refused
 from rlzoo.logs.run_folder import INPUTS, Content, folder_content
 from rlzoo.models.freeing import free_large_algorithms
 from rlzoo.records import local
-from rlzoo.utils.cluster import is_first, launchers_rank, srun_ranks, torchrun_settings, under_torchrun
+from rlzoo.utils.cluster import (
+    is_first,
+    launchers_rank,
+    srun_ranks,
+    torchrun_settings,
+    under_torchrun,
+)
 from rlzoo.utils.launch_checks import check_processes
 from rlzoo.utils.own_files import reserve
 from rlzoo.utils.plain_values import leaves
