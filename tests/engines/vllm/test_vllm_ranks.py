@@ -37,7 +37,9 @@ def draw_on_a_rank(rank: int, folder: str, tensor_parallel: int) -> None:
     dist.all_reduce(total)
     first = [response.token_ids.tolist() for response in drawn[0]]
     torch.save((first, float(total), float(gaps(policy, engine, 1).max())), f"{folder}/{rank}.pt")
+    finalizer = engine._llm.llm_engine.engine_core._finalizer
     engine.close()
+    finalizer()  # as Python does at exit; it must leave the ranks' process group alone
     dist.barrier()
     dist.destroy_process_group()
 
