@@ -54,9 +54,9 @@ from rlzoo.models.freeing import free_large_algorithms
 from rlzoo.records import local
 from rlzoo.utils.cluster import (
     is_first,
+    launcher_settings,
     launchers_rank,
     srun_ranks,
-    torchrun_settings,
     under_torchrun,
 )
 from rlzoo.utils.launch_checks import check_processes
@@ -333,9 +333,7 @@ def trainer_choice(has_gpu: bool) -> dict[str, Any]:
 
     They select GPUs if available, and use the processes that torchrun or srun has started.
     """
-    if srun_ranks() and has_gpu and not under_torchrun():
-        return {"trainer": "slurm"}
-    return {"trainer": "gpu" if has_gpu else "cpu", **torchrun_settings()}
+    return {"trainer": "gpu" if has_gpu else "cpu", **launcher_settings()}
 
 
 def recipe_devices(overrides: Sequence[str], settings: Mapping[str, Any]) -> list[str]:

@@ -24,7 +24,7 @@ from rlzoo.logs.run_settings import resume_files
 from rlzoo.logs.shared_settings import shared_settings
 from rlzoo.records import local
 from rlzoo.redaction import without_passwords
-from rlzoo.utils.cluster import torchrun_settings
+from rlzoo.utils.cluster import launcher_settings
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel, PreTrainedTokenizerBase
@@ -247,7 +247,7 @@ class TrainedRun:
     def evaluate(self, *suites: Any, **settings: Any) -> pd.DataFrame:
         """Evaluates the model, like `rlzoo evaluate`.
 
-        Under torchrun, every rank must call it, and the ranks share the questions.
+        Under torchrun or srun, every rank must call it, and the ranks share the questions.
 
         Args:
             suites: benchmarks from conf/eval, such as "gsm8k", and at most one dataset in a form
@@ -271,7 +271,7 @@ class TrainedRun:
             settings["model.path"] = settings.pop("model")
         overrides = suite_choice(suites, Path(settings.get("run_dir", folder)).expanduser())
         overrides |= {"model.path": str(self.path), "run_dir": str(folder)}
-        overrides |= torchrun_settings() | settings
+        overrides |= launcher_settings() | settings
         if self.untrusted:
             overrides["untrusted"] = True
         arguments = [f"{key}={text(value)}" for key, value in overrides.items()]

@@ -41,12 +41,21 @@ def under_torchrun() -> bool:
     return all(name in os.environ for name in TORCHRUN)
 
 
-def torchrun_settings() -> dict[str, int]:
-    """Returns the trainer settings for the processes that torchrun has started, if it has."""
-    if not under_torchrun():
+def launcher_settings() -> dict[str, int]:
+    """Returns the trainer settings for the ranks that torchrun or srun has started, if any."""
+    if under_torchrun():
+        size, devices = (int(os.environ[name]) for name in ("WORLD_SIZE", "LOCAL_WORLD_SIZE"))
+        nodes = size // devices
+    elif srun_ranks():
+        devices, nodes = slurm_layout()
+    else:
         return {}
-    size, devices = (int(os.environ[name]) for name in ("WORLD_SIZE", "LOCAL_WORLD_SIZE"))
-    return {"trainer.devices": devices, "trainer.num_nodes": size // devices}
+    return {"trainer.devices": devices, "trainer.num_nodes": nodes}
+
+
+def slurm_layout() -> tuple[int, int]:
+    """Returns the numbers of tasks per node and of nodes in this SLURM step or job."""
+    return int(os.environ.get("SLURM_NTASKS_PER_NODE", 1)), int(os.environ.get("SLURM_NNODES", 1))
 
 
 def slurm_tasks() -> int:

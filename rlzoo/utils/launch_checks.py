@@ -9,6 +9,7 @@ from rlzoo.utils.cluster import (
     in_slurm_shell,
     in_slurm_step,
     is_first,
+    slurm_layout,
     slurm_tasks,
     srun_ranks,
     under_torchrun,
@@ -73,8 +74,7 @@ def check_launcher(devices: int, nodes: int, run_dir: str = "") -> None:
             )
     elif slurm_tasks() > 1 and not in_slurm_shell():
         tasks = slurm_tasks()
-        local = int(os.environ.get("SLURM_NTASKS_PER_NODE", 1))
-        machines = int(os.environ.get("SLURM_NNODES", 1))
+        local, machines = slurm_layout()
         if (tasks, local, machines) != (devices * nodes, devices, nodes):
             raise UserError(
                 f"SLURM has {tasks} tasks ({local} on each of {machines} nodes), but {configured}"

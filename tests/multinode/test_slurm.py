@@ -14,8 +14,9 @@ import pytest
 from lightning import Callback
 
 from rlzoo_bench.helpers._equal import equal_but_time
+from tests.helpers import forked
 from tests.multinode.conftest import TOY
-from tests.multinode.hosts import PATIENCE, Program, finish, start_rank, stop
+from tests.multinode.hosts import PATIENCE, Program, environment, finish, start_rank, stop
 
 pytestmark = pytest.mark.slow
 
@@ -31,10 +32,9 @@ def free_job() -> str:
     raise AssertionError("all ports are in use")
 
 
-def srun(job: str, cwd: Path, bin_dir: Path, *overrides: str) -> list[Program]:
-    """Two nodes with a task each, with the variables of `srun --nodes=2 --ntasks-per-node=1`."""
-    variables = {
-        "PATH": f"{bin_dir}:{os.environ['PATH']}",
+def task_variables(job: str, task: int) -> dict[str, str]:
+    """Returns the variables that `srun --nodes=2 --ntasks-per-node=1` gives one of its tasks."""
+    return {
         "GLOO_SOCKET_IFNAME": "lo",
         "SLURM_JOB_ID": job,
         "SLURM_JOB_NAME": "rlzoo",
@@ -45,14 +45,19 @@ def srun(job: str, cwd: Path, bin_dir: Path, *overrides: str) -> list[Program]:
         "SLURM_NODELIST": "127.0.0.1,127.0.0.2",
         "SLURM_JOB_NODELIST": "127.0.0.1,127.0.0.2",
         "SLURM_LOCALID": "0",
+        "SLURM_PROCID": str(task),
+        "SLURM_NODEID": str(task),
     }
+
+
+def srun(job: str, cwd: Path, bin_dir: Path, *overrides: str) -> list[Program]:
+    """Starts a run on two nodes with one task each."""
     return [
         start_rank(
             ("trainer=slurm", *ON_CPUS, *overrides),
             cwd / f"terminal{task}.txt",
-            **variables,
-            SLURM_PROCID=str(task),
-            SLURM_NODEID=str(task),
+            PATH=f"{bin_dir}:{os.environ['PATH']}",
+            **task_variables(job, task),
         )
         for task in range(2)
     ]
@@ -122,3 +127,30 @@ def test_job_at_its_time_limit_saves_and_is_requeued(two_local_ranks, bin_dir, t
     assert equal_but_time(run_dir / "metrics.csv", expected / "metrics.csv") == []
     assert sorted(path.name for path in run_dir.glob("log*.txt")) == ["log.rank1.txt", "log.txt"]
     assert (tmp_path / "scontrol.txt").read_text() == f"requeue {job}\n"
+
+
+@pytest.mark.heavy
+def test_script_under_srun_trains_and_evaluates_on_all_tasks(tmp_path):
+    rows = [{"question": f"{a}+1", "answer": str(a + 1)} for a in range(4)]
+    script = tmp_path / "script.py"
+    script.write_text(
+        "import rlzoo\n"
+        "import torch.distributed as dist\n"
+        f"run = rlzoo.train(*{TOY}, run_dir='run')\n"
+        f"scores = run.evaluate({rows}, k=2, max_response_tokens=4)\n"
+        "print(dist.get_world_size(), 'ranks,', scores.loc['file', 'questions'], 'questions')\n"
+    )
+    job = free_job()
+    tasks = [
+        forked.Program(
+            str(script),
+            [],
+            tmp_path / f"terminal{task}.txt",
+            cwd=tmp_path,
+            variables=environment(**task_variables(job, task)),
+        )
+        for task in range(2)
+    ]
+    for task in tasks:
+        output, _ = task.communicate(PATIENCE)
+        assert task.returncode == 0 and "2 ranks, 4 questions" in output, output

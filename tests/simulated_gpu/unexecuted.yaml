@@ -20,9 +20,6 @@ They follow a failure of CUDA, NCCL or vLLM, which no stand-in has.:
 The forecast refuses these settings first.:
   - "rlzoo/memory/offload.py::check_supported: raise cannot_offload"
 
-They need SLURM.:
-  - 'rlzoo/api/train.py::trainer_choice: return {"trainer": "slurm"}'
-
 They need vLLM 0.33 or newer.:
   - "rlzoo/engines/servers/weight_transfer.py::FullWeightSource."
 
