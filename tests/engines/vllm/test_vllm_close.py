@@ -19,4 +19,5 @@ def test_engine_without_memory_to_wake_is_not_shut_down(caplog):
     assert "out of memory" in caplog.text
     with pytest.raises(UserError, match="out of memory.*same RolloutDataModule"):
         engine._make_room()
-    assert engine._llm.mock_calls == 2 * [mock.call.wake_up()]
+    keeps_it_running = mock.call.llm_engine.engine_core._finalizer.detach()
+    assert engine._llm.mock_calls == [mock.call.wake_up(), keeps_it_running, mock.call.wake_up()]
