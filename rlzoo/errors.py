@@ -12,6 +12,7 @@ from pathlib import Path
 
 from rlzoo.redaction import redact
 
+STANDARD_LIBRARY = Path(sysconfig.get_path("stdlib"))
 # The values of OSError.errno that mean a full disk or quota.
 FULL = (errno.ENOSPC, errno.EDQUOT)
 # Matches the start of an error message of CUDA, cuBLAS, cuDNN, NCCL, Triton or vLLM's allocator.
@@ -134,9 +135,9 @@ def is_user_code(file: str) -> bool:
     # The frames of Cython code, as in NumPy and pandas, do not say where it is installed.
     if path.suffix in (".pyx", ".pxd", ".pxi"):
         return False
-    is_installed = {"site-packages", "dist-packages"} & set(path.parts)
-    is_built_in = path.is_relative_to(sysconfig.get_path("stdlib")) or file.startswith("<")
-    return not (is_installed or is_built_in or path.is_relative_to(Path(__file__).parent))
+    if "site-packages" in path.parts or "dist-packages" in path.parts or file.startswith("<"):
+        return False
+    return not (path.is_relative_to(STANDARD_LIBRARY) or path.is_relative_to(Path(__file__).parent))
 
 
 def describe_raised(error: BaseException) -> str:

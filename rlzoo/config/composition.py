@@ -372,7 +372,7 @@ def complete_keys(overrides: Sequence[str], config_name: str) -> list[str]:
             text = f"++{text}"
         elif not (is_choice(override) or override.is_add()):
             try:
-                key = name if override.is_delete() else full_name(cfg, name)
+                key = name if override.is_delete() or name in keys else full_name(cfg, name)
             except UserError as error:
                 # Report an ambiguous name together with the other problems.
                 ambiguous[text] = unknown[text] = str(error)
