@@ -1,6 +1,7 @@
 """`read_rollouts` returns a part of what pandas reads, and says when that can't fit in memory."""
 
 import random
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -21,11 +22,12 @@ PER_TOKEN = ["response_ids", "scores/mine", "generated"]
 FIXTURES = Path(__file__).parents[1] / "fixtures"
 
 
-@pytest.fixture
-def run(tmp_path):
+@pytest.fixture(scope="module")
+def run_dir(tmp_path_factory):
     """A run whose step 10 has more columns than the others, and whose step 20 has no rows."""
-    (tmp_path / "config.yaml").write_text("seed: 0\n")
-    (tmp_path / "rollouts").mkdir()
+    folder = tmp_path_factory.mktemp("run")
+    (folder / "config.yaml").write_text("seed: 0\n")
+    (folder / "rollouts").mkdir()
     for step in STEPS:
         columns = {
             "rollout_step": [step] * 3,
@@ -39,8 +41,14 @@ def run(tmp_path):
             columns |= {"extra/note": ["x", None, "y"], "scores/mine": [[0.5]] * 3}
             columns |= {"generated": [[True]] * 3}
         table = pa.table(columns).slice(0, 0 if step == 20 else 3)
-        pq.write_table(table, tmp_path / f"rollouts/step_{step:06d}.parquet", row_group_size=2)
-    return rlzoo.load(tmp_path)
+        pq.write_table(table, folder / f"rollouts/step_{step:06d}.parquet", row_group_size=2)
+    return folder
+
+
+@pytest.fixture
+def run(run_dir, tmp_path):
+    """A copy of that run, which a test may damage."""
+    return rlzoo.load(shutil.copytree(run_dir, tmp_path / "run"))
 
 
 def read_with_pandas(run_dir, steps=None):

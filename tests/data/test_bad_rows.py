@@ -47,6 +47,7 @@ def test_rows_with_optional_answers_stay(tmp_path):
     assert len(load(tmp_path, sums(101, 1), answer_column="optional")) == 101
 
 
+@pytest.mark.quick("0")
 @pytest.mark.parametrize("seed", range(3))
 def test_every_copy_of_a_disputed_question_is_dropped(tmp_path, seed, caplog):
     rows = [*sums(150), *sums(150), {"question": "7 + 1?", "answer": 1}]

@@ -361,6 +361,7 @@ def test_resumed_run_keeps_counting_options_from_0(tmp_path: Path) -> None:
     assert context.run(loaded_rows.load, tmp_path, indexed([1, 2]))[0].answer == "B"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("last, letter", [(0, "B"), (3, "A")])
 def test_one_late_answer_decides_how_options_count(tmp_path: Path, last: int, letter: str) -> None:
     assert loaded_rows.load(tmp_path, indexed([1] * 250 + [last]))[0].answer == letter

@@ -1,5 +1,6 @@
 """What runs import, for the server of forked.py to have behind it."""
 
+import functools
 import gc
 import logging
 
@@ -13,6 +14,7 @@ import pyarrow.parquet  # noqa: F401
 import setuptools  # noqa: F401  # which DeepSpeed imports at its start
 import torch.utils.tensorboard
 import transformers.trainer_utils  # noqa: F401
+from lightning.fabric.utilities import registry
 from transformers.models.qwen2 import modeling_qwen2, tokenization_qwen2  # noqa: F401
 
 import rlzoo.algos
@@ -26,10 +28,12 @@ import rlzoo.strategies  # noqa: F401
 
 torch.set_num_threads(1)
 deepspeed.utils.nvtx.enable_nvtx = False  # marks for a GPU's profiler, around every call of ZeRO
+# Every Trainer looks for callbacks in the metadata of all installed packages.
+registry.entry_points = functools.cache(registry.entry_points)
 # Before each phase of each test, pytest gives its handlers to every logger that does not propagate.
-# PyTorch's compiler has seventy of them, which cost 2 ms a test. Unlisted, they still print.
+# PyTorch has about ninety of them, which cost 3 ms a test. Unlisted, they still print.
 for name in list(logging.root.manager.loggerDict):
-    if name.startswith(("torch._", "torch.fx")):
+    if name.startswith("torch."):
         del logging.root.manager.loggerDict[name]
 gc.set_threshold(20_000)  # new objects until a collection; configurations have thousands
 gc.freeze()  # DeepSpeed collects garbage at every start, which would look at all of this

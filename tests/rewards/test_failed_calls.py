@@ -39,6 +39,7 @@ def score(function, texts):
     return to_weighted(function).score_all(table), table
 
 
+@pytest.mark.quick("in_lists-0", "one_by_one-0")
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("function", [in_lists, in_equal_groups, with_group_ids, one_by_one])
 def test_only_the_responses_that_cause_a_failure_lose_their_score(function, seed):

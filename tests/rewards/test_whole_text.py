@@ -41,6 +41,7 @@ def with_one_thought(solution_str, ground_truth):
     return float(reply.count("<think>") == 1 and f">{ground_truth}</answer>" in reply)
 
 
+@pytest.mark.quick("with_format_points-plain")
 @pytest.mark.parametrize("prompt", [PROMPT, THINKING], ids=["plain", "thinking"])
 @pytest.mark.parametrize(
     "function", [with_format_points, with_length_penalty, failing, puzzle, with_one_thought]
