@@ -155,7 +155,8 @@ def train(
             callbacks = callback_list(callbacks, sampler)
             names = [text.lstrip("+").partition("=")[0] for text in (*overrides, *settings)]
             reward = choose_reward(reward, environment, names)
-            chosen = trainer_choice(has_gpu=False) | tool_choice(tools, environment, agent)
+            chosen = trainer_choice(overrides, has_gpu=False)
+            chosen |= tool_choice(tools, environment, agent)
             with search_path_of(overrides):
                 chosen |= component_choices(algo, sampler, model, data, reward)
                 overrides = (*recipe_devices(overrides, settings), *overrides)
@@ -255,7 +256,8 @@ def choose_gpu(
         if isinstance(settings.get("trainer"), Mapping) and not is_node(settings["trainer"]):
             # The mapping sets single keys, and must not replace the choice of the trainer.
             settings |= {f"trainer.{key}": x for key, x in settings.pop("trainer").items()}
-        with configured_by(overrides, chosen | trainer_choice(has_gpu=True) | settings) as for_gpu:
+        chosen = chosen | trainer_choice(overrides, has_gpu=True)
+        with configured_by(overrides, chosen | settings) as for_gpu:
             cfg.trainer = for_gpu.trainer
         check_settings(cfg)
 
@@ -328,22 +330,25 @@ def component_choices(
     return chosen
 
 
-def trainer_choice(has_gpu: bool) -> dict[str, Any]:
+def trainer_choice(overrides: Sequence[str], has_gpu: bool) -> dict[str, Any]:
     """Returns the trainer settings for this launch.
 
-    They select GPUs if available, and use the processes that torchrun or srun has started.
+    They select GPUs if available, and use the processes that torchrun or srun has started. A
+    number in `overrides` is kept, so that the startup check reports one that doesn't match.
     """
-    return {"trainer": "gpu" if has_gpu else "cpu", **launcher_settings()}
+    given = {text.lstrip("+").partition("=")[0] for text in overrides}
+    layout = {key: value for key, value in launcher_settings().items() if key not in given}
+    return {"trainer": "gpu" if has_gpu else "cpu", **layout}
 
 
 def recipe_devices(overrides: Sequence[str], settings: Mapping[str, Any]) -> list[str]:
     """Returns an override with a recipe's number of devices, which `trainer_choice` would replace.
 
-    The list is empty without a recipe, or if the user or srun decides on the trainer.
+    The list is empty without a recipe, or if the user or a launcher decides on the trainer.
     """
     choices, _ = split_settings(settings)
     chosen = chosen_groups(line.lstrip("+") for line in (*choices, *overrides))
-    if "experiment" not in chosen or "trainer" in chosen or srun_ranks():
+    if "experiment" not in chosen or "trainer" in chosen or launcher_settings():
         return []
     cfg = compose_in_program([chosen["experiment"], "run_dir=unused"], "train")
     return [f"trainer.devices={cfg.trainer.devices}"]

@@ -76,10 +76,12 @@ def check_launcher(devices: int, nodes: int, run_dir: str = "") -> None:
         tasks = slurm_tasks()
         local, machines = slurm_layout()
         if (tasks, local, machines) != (devices * nodes, devices, nodes):
+            fix = f"Set trainer.devices={local} trainer.num_nodes={machines} (as in trainer=slurm)."
+            if tasks != local * machines:
+                fix = "Pass --nodes and --ntasks-per-node (not --ntasks) to sbatch or srun."
             raise UserError(
                 f"SLURM has {tasks} tasks ({local} on each of {machines} nodes), but {configured}"
-                f" is {devices * nodes}. Use trainer=slurm, and pass --nodes and --ntasks-per-node"
-                " (not --ntasks) to sbatch or srun."
+                f" is {devices * nodes}. {fix}"
             )
         if not in_slurm_step():
             raise UserError(

@@ -19,6 +19,7 @@ from lightning.pytorch.plugins.environments import (
 from omegaconf import OmegaConf
 from torch.distributed import TCPStore
 
+from rlzoo.api.train import trainer_choice
 from rlzoo.callbacks import RankWatch, rank_watch
 from rlzoo.config.composition import flags_first
 from rlzoo.errors import UserError
@@ -386,3 +387,12 @@ def test_ranks_that_were_suspended_together_blame_none(monkeypatch):
     monkeypatch.setattr(watch, "stop", blamed.append)
     watch.watch()
     assert blamed == []
+
+
+@pytest.mark.parametrize("variables, devices", [(TORCHRUN, 2), (TASK, 1)])
+def test_launcher_sets_only_what_the_script_leaves_open(monkeypatch, variables, devices):
+    launched(monkeypatch, variables)
+    layout = {"trainer.devices": devices, "trainer.num_nodes": 2 // devices}
+    assert trainer_choice([], has_gpu=True) == {"trainer": "gpu", **layout}
+    del layout["trainer.devices"]
+    assert trainer_choice(["trainer.devices=4"], has_gpu=False) == {"trainer": "cpu", **layout}
