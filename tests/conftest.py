@@ -31,6 +31,7 @@ pytest_plugins = [
     "tests.helpers.changed",
     "tests.helpers.needs",
     "tests.helpers.disk_space",
+    "tests.helpers.compile_once",
 ]
 # These folders need other environments, and each has a target of its own in the Makefile.
 collect_ignore = ["newest", "cuda_wheels", "integrations"]
@@ -157,7 +158,10 @@ def pytest_configure(config: pytest.Config) -> None:
     if not hasattr(config, "workerinput"):  # of xdist: this process hands tests out
         config.pluginmanager.register(OutputCheck())
         return
-    with warnings.catch_warnings(action="ignore"):  # what libraries say of each other
+    from tests.helpers.compile_once import compiling_once
+
+    # The warnings are what libraries say of each other.
+    with warnings.catch_warnings(action="ignore"), compiling_once():
         from tests.helpers.forked import serve_from_here
 
         serve_from_here()

@@ -1,13 +1,16 @@
-"""Tests of helpers/memoized.py and helpers/disk_space.py, and of the names of test files."""
+"""Tests of the helpers memoized, disk_space and compile_once, and of the names of test files."""
 
 import subprocess
 import sys
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor, wait
+from importlib.machinery import SourceFileLoader
 from pathlib import Path
 
 import pytest
 
 from rlzoo.config.composition import compose_config, hydra_config
+from tests.helpers.compile_once import compiling_once, locked
 
 
 def test_configurations_of_the_same_choices_share_nothing():
@@ -63,6 +66,17 @@ def test_only_a_failing_test_keeps_its_files(tmp_path):
     assert not any((tmp_path / "out" / "test_write_True_0").iterdir())
     assert (tmp_path / "out" / "test_write_False_0" / "run" / "weights").exists()
     assert (tmp_path / "shared" / "model").exists()
+
+
+@pytest.mark.slow
+def test_import_waits_for_whoever_compiles_its_module(tmp_path):
+    source = tmp_path / "module.py"
+    source.write_text("value = 1\n")
+    with compiling_once(), ThreadPoolExecutor() as pool:
+        with locked(source):
+            loading = pool.submit(SourceFileLoader("module", str(source)).get_code, "module")
+            assert not wait([loading], timeout=0.2).done
+        assert loading.result().co_names == ("value",)
 
 
 def test_test_files_have_distinct_module_names():
