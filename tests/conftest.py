@@ -160,7 +160,7 @@ def pytest_configure(config: pytest.Config) -> None:
         return
     from tests.helpers.compile_once import compiling_once
 
-    # The warnings are what libraries say of each other.
+    # During these imports, libraries warn about each other's deprecated functions.
     with warnings.catch_warnings(action="ignore"), compiling_once():
         from tests.helpers.forked import serve_from_here
 

@@ -153,7 +153,7 @@ def train(
             # If `model` is an earlier `TrainedRun`, use the directory of its trained policy.
             model = getattr(model, "policy_path", model)
             callbacks = callback_list(callbacks, sampler)
-            names = [text.lstrip("+").partition("=")[0] for text in (*overrides, *settings)]
+            names = [override_key(text) for text in (*overrides, *settings)]
             reward = choose_reward(reward, environment, names)
             chosen = trainer_choice(overrides, has_gpu=False)
             chosen |= tool_choice(tools, environment, agent)
@@ -196,6 +196,11 @@ def train(
         free_large_algorithms()
 
 
+def override_key(override: str) -> str:
+    """Returns the key of an override: `algo.lr` for `+algo.lr=1e-6`."""
+    return override.lstrip("+").partition("=")[0]
+
+
 def split_object_arguments(
     overrides: Sequence[str], chosen: Mapping[str, Any]
 ) -> tuple[tuple[str, ...], dict[str, Any]]:
@@ -211,7 +216,7 @@ def split_object_arguments(
     remaining = []
     keywords = {}
     for text in overrides:
-        key = text.lstrip("+").partition("=")[0]
+        key = override_key(text)
         is_choice = "." not in key
         # The math verifier's settings are dropped with the verifier that the object replaces.
         is_for_verifier = re.match(r"reward\.parts\.accuracy\b(?!\.weight$)", key)
@@ -336,7 +341,7 @@ def trainer_choice(overrides: Sequence[str], has_gpu: bool) -> dict[str, Any]:
     They select GPUs if available, and use the processes that torchrun or srun has started. A
     number in `overrides` is kept, so that the startup check reports one that doesn't match.
     """
-    given = {text.lstrip("+").partition("=")[0] for text in overrides}
+    given = {override_key(text) for text in overrides}
     layout = {key: value for key, value in launcher_settings().items() if key not in given}
     return {"trainer": "gpu" if has_gpu else "cpu", **layout}
 
