@@ -37,7 +37,7 @@ from rlzoo.config.composition import (
     syntax_message,
 )
 from rlzoo.config.environment_class import is_agent_node
-from rlzoo.config.group_choices import chosen_groups
+from rlzoo.config.group_choices import chosen_groups, override_key
 from rlzoo.config.origins import is_set_by_user
 from rlzoo.config.other_libraries import explain
 from rlzoo.config.python_overrides import configured_by, split_settings
@@ -155,11 +155,11 @@ def train(
             callbacks = callback_list(callbacks, sampler)
             names = [override_key(text) for text in (*overrides, *settings)]
             reward = choose_reward(reward, environment, names)
-            chosen = trainer_choice(overrides, has_gpu=False)
-            chosen |= tool_choice(tools, environment, agent)
+            chosen = tool_choice(tools, environment, agent)
             with search_path_of(overrides):
                 chosen |= component_choices(algo, sampler, model, data, reward)
-                overrides = (*recipe_devices(overrides, settings), *overrides)
+                overrides = (*declared_devices(overrides, settings), *overrides)
+            chosen = trainer_choice(overrides, has_gpu=False) | chosen
             chosen |= callback_choices(callbacks, overrides, settings)
             overrides, arguments = split_object_arguments(overrides, chosen)
             settings, split_rows = take_split_rows(arguments | settings)
@@ -194,11 +194,6 @@ def train(
     finally:
         _in_use.release()
         free_large_algorithms()
-
-
-def override_key(override: str) -> str:
-    """Returns the key of an override: `algo.lr` for `+algo.lr=1e-6`."""
-    return override.lstrip("+").partition("=")[0]
 
 
 def split_object_arguments(
@@ -346,17 +341,23 @@ def trainer_choice(overrides: Sequence[str], has_gpu: bool) -> dict[str, Any]:
     return {"trainer": "gpu" if has_gpu else "cpu", **layout}
 
 
-def recipe_devices(overrides: Sequence[str], settings: Mapping[str, Any]) -> list[str]:
-    """Returns an override with a recipe's number of devices, which `trainer_choice` would replace.
+def declared_devices(overrides: Sequence[str], settings: Mapping[str, Any]) -> list[str]:
+    """Returns an override with a config file's number of devices, so `trainer_choice` keeps it.
 
-    The list is empty without a recipe, or if the user or a launcher decides on the trainer.
+    Under a launcher, that file is the user's choice of trainer, such as `trainer=gpu4`. Without a
+    launcher, it is the recipe, unless the user has chosen a trainer. The list is empty if there is
+    no such file, or if it leaves the number at 1.
     """
     choices, _ = split_settings(settings)
     chosen = chosen_groups(line.lstrip("+") for line in (*choices, *overrides))
-    if "experiment" not in chosen or "trainer" in chosen or launcher_settings():
+    if launcher_settings():
+        choice = chosen.get("trainer")
+    else:
+        choice = None if "trainer" in chosen else chosen.get("experiment")
+    if choice is None:
         return []
-    cfg = compose_in_program([chosen["experiment"], "run_dir=unused"], "train")
-    return [f"trainer.devices={cfg.trainer.devices}"]
+    devices = compose_in_program([choice, "run_dir=unused"], "train").trainer.devices
+    return [] if devices == 1 else [f"trainer.devices={devices}"]
 
 
 def check_questions(cfg: DictConfig) -> None:
@@ -540,8 +541,8 @@ def fit(cfg: DictConfig) -> None:
             raise UserError(
                 f"trainer.num_nodes={cfg.trainer.num_nodes} with"
                 f" trainer.devices={cfg.trainer.devices}: start the program with torchrun"
-                f" --nproc-per-node {cfg.trainer.devices} PROGRAM. Each process will run the whole"
-                " script."
+                f" --nproc-per-node {cfg.trainer.devices} PROGRAM, or with srun under SLURM. Each"
+                " process will run the whole script."
             )
         check_processes(cfg.trainer, sweep=False, run_dir=str(cfg.run_dir))
         # Forget the signals that an earlier run in this process received.

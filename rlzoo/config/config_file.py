@@ -24,7 +24,12 @@ from rlzoo.config.composition import (
     setting_groups,
 )
 from rlzoo.config.environment_class import is_agent_node
-from rlzoo.config.group_choices import TEMPLATE, chosen_groups, without_replaced_choices
+from rlzoo.config.group_choices import (
+    TEMPLATE,
+    chosen_groups,
+    override_key,
+    without_replaced_choices,
+)
 from rlzoo.config.names import (
     ALGORITHM_KEYS,
     ENGINES,
@@ -330,7 +335,7 @@ def without_groups(overrides: Sequence[str], groups: Collection[str]) -> list[st
     """Drops the overrides that select one of `groups` or set one of their keys."""
     if not groups:
         return [*overrides]
-    keys = [override.lstrip("+").partition("=")[0] for override in overrides]
+    keys = [override_key(override) for override in overrides]
     known = {*setting_groups(), TEMPLATE}
     if any(group_of(key) not in known or key in ALGORITHM_KEYS for key in keys):
         # Expand short names such as `kl_coef` to find their config groups. That needs a config, so

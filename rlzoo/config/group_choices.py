@@ -9,6 +9,11 @@ from rlzoo.utils.conf_folder import conf_dir
 TEMPLATE = "data/template"
 
 
+def override_key(override: str) -> str:
+    """Returns the key of an override: `algo.lr` for `+algo.lr=1e-6`."""
+    return override.lstrip("+").partition("=")[0]
+
+
 def chosen_groups(overrides: Iterable[str]) -> dict[str, str]:
     """Maps each config group to the last override that selects or deletes it."""
     chosen = {}

@@ -14,6 +14,7 @@ from hydra.core.global_hydra import GlobalHydra
 from hydra.errors import HydraException
 from omegaconf import DictConfig
 
+from rlzoo.config.group_choices import override_key
 from rlzoo.config.names import to_container
 from rlzoo.config.origins import choice_key
 from rlzoo.config.texts import text
@@ -75,7 +76,7 @@ def find_conflicts(
     Args:
         loader: finds the files. None takes the loader of the initialized Hydra.
     """
-    by_key = {line.lstrip("+").partition("=")[0]: line for line in overrides}
+    by_key = {override_key(line): line for line in overrides}
     recipe = by_key.pop(RECIPE, None)
     choices = {
         group: line

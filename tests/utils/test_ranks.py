@@ -19,7 +19,7 @@ from lightning.pytorch.plugins.environments import (
 from omegaconf import OmegaConf
 from torch.distributed import TCPStore
 
-from rlzoo.api.train import trainer_choice
+from rlzoo.api.train import declared_devices, trainer_choice
 from rlzoo.callbacks import RankWatch, rank_watch
 from rlzoo.config.composition import flags_first
 from rlzoo.errors import UserError
@@ -396,3 +396,14 @@ def test_launcher_sets_only_what_the_script_leaves_open(monkeypatch, variables, 
     assert trainer_choice([], has_gpu=True) == {"trainer": "gpu", **layout}
     del layout["trainer.devices"]
     assert trainer_choice(["trainer.devices=4"], has_gpu=False) == {"trainer": "cpu", **layout}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("variables", [TORCHRUN, TASK])
+def test_launcher_keeps_the_devices_of_a_chosen_trainer(monkeypatch, variables):
+    launched(monkeypatch, variables)
+    assert declared_devices(["trainer=gpu4"], {}) == ["trainer.devices=4"]
+    assert declared_devices([], {"trainer": "gpu8"}) == ["trainer.devices=8"]
+    # These trainers leave the number to the launcher.
+    for name in ("cpu", "gpu", "slurm"):
+        assert declared_devices([f"trainer={name}"], {}) == []

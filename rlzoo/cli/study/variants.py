@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, Self
 
 import yaml
 
+from rlzoo.config.group_choices import override_key
 from rlzoo.config.yaml_limits import check_yaml, read_yaml_bytes
 from rlzoo.errors import UserError
 from rlzoo.evaluation.report.comparison.results import Design, Labels
@@ -144,7 +145,7 @@ def read_study(folder: Path) -> Study:
 def refuse_set_by_study(path: Path, variants: Sequence[Variant]) -> None:
     for variant in variants:
         for override in variant.overrides:
-            if flag := SET_BY_FLAGS.get(override.lstrip("+").partition("=")[0]):
+            if flag := SET_BY_FLAGS.get(override_key(override)):
                 raise UserError(
                     f"{path}: {variant.name} sets {override}, but the study sets this for each "
                     f"run. Remove it, and use {flag}."
