@@ -17,6 +17,7 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.errors import HydraException
 from omegaconf import DictConfig, OmegaConf
 
+from rlzoo.api.devices import asks_for_cpu, choose_gpu, follow_launcher, recipe_devices
 from rlzoo.api.given_callbacks import callback_choices, callback_list, check_checkpoint_callback
 from rlzoo.config.algorithm_nodes import nearest_class
 from rlzoo.config.choices import (
@@ -31,18 +32,16 @@ from rlzoo.config.choices import (
 from rlzoo.config.class_source import source_arguments
 from rlzoo.config.composition import (
     UnknownKeys,
-    compose_in_program,
     search_path_of,
     setting_groups,
     syntax_message,
 )
 from rlzoo.config.environment_class import is_agent_node
-from rlzoo.config.group_choices import chosen_groups, override_key
-from rlzoo.config.origins import is_set_by_user
+from rlzoo.config.group_choices import override_key
 from rlzoo.config.other_libraries import explain
 from rlzoo.config.python_overrides import configured_by, split_settings
 from rlzoo.config.repeated import TRUST, repeated_by_training
-from rlzoo.config.schema import check_run_paths, check_settings
+from rlzoo.config.schema import check_run_paths
 from rlzoo.config.signatures import signature_of
 from rlzoo.config.sources import add_data
 from rlzoo.config.split_rows import take_split_rows
@@ -54,7 +53,6 @@ from rlzoo.models.freeing import free_large_algorithms
 from rlzoo.records import local
 from rlzoo.utils.cluster import (
     is_first,
-    launcher_settings,
     launchers_rank,
     srun_ranks,
     under_torchrun,
@@ -62,7 +60,6 @@ from rlzoo.utils.cluster import (
 from rlzoo.utils.launch_checks import check_processes
 from rlzoo.utils.own_files import reserve
 from rlzoo.utils.plain_values import leaves
-from rlzoo.utils.targets import is_node
 
 if TYPE_CHECKING:
     from lightning import Callback
@@ -155,15 +152,15 @@ def train(
             callbacks = callback_list(callbacks, sampler)
             names = [override_key(text) for text in (*overrides, *settings)]
             reward = choose_reward(reward, environment, names)
-            chosen = tool_choice(tools, environment, agent)
+            chosen = {"trainer": "cpu"} | tool_choice(tools, environment, agent)
             with search_path_of(overrides):
                 chosen |= component_choices(algo, sampler, model, data, reward)
-                overrides = (*declared_devices(overrides, settings), *overrides)
-            chosen = trainer_choice(overrides, has_gpu=False) | chosen
+                overrides = (*recipe_devices(overrides, settings), *overrides)
             chosen |= callback_choices(callbacks, overrides, settings)
             overrides, arguments = split_object_arguments(overrides, chosen)
             settings, split_rows = take_split_rows(arguments | settings)
             with configured_by(overrides, chosen | settings) as cfg:
+                follow_launcher(cfg)
                 if data is None and not any(text.startswith("data=") for text in overrides):
                     check_questions(cfg)
                 check_run_paths(cfg)
@@ -173,7 +170,7 @@ def train(
                 with unchanged_if_refused(Path(cfg.run_dir)):
                     with resumed_run(cfg):
                         add_inputs(cfg, model, tokenizer, data, split_rows)
-                        stays_on_cpu = asks_for_cpu(cfg, settings)
+                        stays_on_cpu = asks_for_cpu(cfg)
                     check_start(cfg)
                     if not stays_on_cpu:
                         choose_gpu(cfg, overrides, chosen, settings)
@@ -238,28 +235,6 @@ def is_class_argument(key: str, values: Mapping[str, Any]) -> bool:
     inherited = source_arguments(nearest_class(path))
     name = key.removeprefix("algo.")
     return name in signature_of({"_target_": path}).arguments and name not in inherited
-
-
-def asks_for_cpu(cfg: DictConfig, settings: Mapping[str, Any]) -> bool:
-    return is_set_by_user(cfg, "trainer.accelerator") and cfg.trainer.accelerator == "cpu"
-
-
-def choose_gpu(
-    cfg: DictConfig, overrides: Sequence[str], chosen: dict[str, Any], settings: dict[str, Any]
-) -> None:
-    """Makes the GPU the default in `cfg.trainer`, if there is one."""
-    # Imported only after the settings are checked, since the import takes seconds.
-    import torch
-
-    if torch.cuda.is_available():
-        settings = dict(settings)
-        if isinstance(settings.get("trainer"), Mapping) and not is_node(settings["trainer"]):
-            # The mapping sets single keys, and must not replace the choice of the trainer.
-            settings |= {f"trainer.{key}": x for key, x in settings.pop("trainer").items()}
-        chosen = chosen | trainer_choice(overrides, has_gpu=True)
-        with configured_by(overrides, chosen | settings) as for_gpu:
-            cfg.trainer = for_gpu.trainer
-        check_settings(cfg)
 
 
 def wait_for_results() -> None:
@@ -328,36 +303,6 @@ def component_choices(
         if value is not None:
             chosen |= choice(value)
     return chosen
-
-
-def trainer_choice(overrides: Sequence[str], has_gpu: bool) -> dict[str, Any]:
-    """Returns the trainer settings for this launch.
-
-    They select GPUs if available, and use the processes that torchrun or srun has started. A
-    number in `overrides` is kept, so that the startup check reports one that doesn't match.
-    """
-    given = {override_key(text) for text in overrides}
-    layout = {key: value for key, value in launcher_settings().items() if key not in given}
-    return {"trainer": "gpu" if has_gpu else "cpu", **layout}
-
-
-def declared_devices(overrides: Sequence[str], settings: Mapping[str, Any]) -> list[str]:
-    """Returns an override with a config file's number of devices, so `trainer_choice` keeps it.
-
-    Under a launcher, that file is the user's choice of trainer, such as `trainer=gpu4`. Without a
-    launcher, it is the recipe, unless the user has chosen a trainer. The list is empty if there is
-    no such file, or if it leaves the number at 1.
-    """
-    choices, _ = split_settings(settings)
-    chosen = chosen_groups(line.lstrip("+") for line in (*choices, *overrides))
-    if launcher_settings():
-        choice = chosen.get("trainer")
-    else:
-        choice = None if "trainer" in chosen else chosen.get("experiment")
-    if choice is None:
-        return []
-    devices = compose_in_program([choice, "run_dir=unused"], "train").trainer.devices
-    return [] if devices == 1 else [f"trainer.devices={devices}"]
 
 
 def check_questions(cfg: DictConfig) -> None:
@@ -541,8 +486,9 @@ def fit(cfg: DictConfig) -> None:
             raise UserError(
                 f"trainer.num_nodes={cfg.trainer.num_nodes} with"
                 f" trainer.devices={cfg.trainer.devices}: start the program with torchrun"
-                f" --nproc-per-node {cfg.trainer.devices} PROGRAM, or with srun under SLURM. Each"
-                " process will run the whole script."
+                f" --nproc-per-node {cfg.trainer.devices} PROGRAM, or under SLURM with srun"
+                f" --ntasks-per-node {cfg.trainer.devices} python PROGRAM. Each process will run"
+                " the whole script."
             )
         check_processes(cfg.trainer, sweep=False, run_dir=str(cfg.run_dir))
         # Forget the signals that an earlier run in this process received.

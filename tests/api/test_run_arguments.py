@@ -121,6 +121,39 @@ def test_mapping_of_trainer_settings_keeps_the_gpu(settings_of, monkeypatch):
     assert not cfg.get("eval")
 
 
+OWN_TRAINERS = {"auto": "devices: auto", "required": "devices: ???", "nodes": "num_nodes: 5"}
+# Overrides, keywords, whether there is a GPU, and the expected numbers of devices and nodes.
+# torchrun starts 2 processes on each of 3 nodes.
+LAYOUTS = [
+    ([], {}, False, (2, 3)),
+    (["experiment=open_rs/exp3", "model=tiny", "data=arithmetic"], {}, True, (2, 3)),
+    (["devices=4"], {}, True, (4, 3)),
+    (["trainer.num_nodes=1"], {}, False, (2, 1)),
+    ([], {"trainer": {"devices": 4}}, False, (4, 3)),
+    ([], {"trainer": "gpu4"}, True, (4, 3)),
+    (["trainer=auto"], {}, False, (2, 3)),
+    (["trainer=required"], {}, False, (2, 3)),
+    (["trainer=nodes"], {}, False, (2, 5)),
+]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("overrides, keywords, has_gpu, layout", LAYOUTS)
+def test_launcher_sets_only_the_numbers_that_the_script_leaves_open(
+    settings_of, monkeypatch, tmp_path, overrides, keywords, has_gpu, layout
+):
+    (tmp_path / "trainer").mkdir()
+    for name, line in OWN_TRAINERS.items():
+        (tmp_path / "trainer" / f"{name}.yaml").write_text(f"defaults: [cpu, _self_]\n{line}")
+    torchrun = {"TORCHELASTIC_RUN_ID": "none", "WORLD_SIZE": "6", "LOCAL_WORLD_SIZE": "2"}
+    for name, value in torchrun.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: has_gpu)
+    search_path = f"hydra.searchpath=[file://{tmp_path}]"
+    cfg = settings_of(rlzoo.train, search_path, *overrides, run_dir="run", **keywords)
+    assert (cfg.trainer.devices, cfg.trainer.num_nodes) == layout
+
+
 @pytest.mark.parametrize("load", [target_of, build])
 def test_missing_object_is_explained_and_is_no_attribute(load):
     assert not hasattr(local, "absent")

@@ -46,5 +46,7 @@ def pytest_collection() -> Generator[None, object, object]:
 @pytest.hookimpl(wrapper=True)
 def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, object, object]:
     """Locks test files too, since pytest compiles them with its own loader."""
-    with locked(collector.path) if isinstance(collector, pytest.Module) else nullcontext():
+    # With --assert=plain, or for doctests, Python's loader imports the file and takes the lock.
+    rewrites = collector.config.option.assertmode == "rewrite"
+    with locked(collector.path) if rewrites and type(collector) is pytest.Module else nullcontext():
         return (yield)

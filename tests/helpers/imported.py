@@ -31,7 +31,7 @@ deepspeed.utils.nvtx.enable_nvtx = False  # marks for a GPU's profiler, around e
 # Every Trainer looks for callbacks in the metadata of all installed packages.
 registry.entry_points = functools.cache(registry.entry_points)
 # Before each phase of each test, pytest gives its handlers to every logger that does not propagate.
-# PyTorch has dozens of them. They still print after they are removed from the registry.
+# PyTorch has dozens of such loggers. They still print after they are removed from the registry.
 for name in list(logging.root.manager.loggerDict):
     if name.startswith("torch."):
         del logging.root.manager.loggerDict[name]

@@ -19,12 +19,11 @@ from lightning.pytorch.plugins.environments import (
 from omegaconf import OmegaConf
 from torch.distributed import TCPStore
 
-from rlzoo.api.train import declared_devices, trainer_choice
 from rlzoo.callbacks import RankWatch, rank_watch
 from rlzoo.config.composition import flags_first
 from rlzoo.errors import UserError
 from rlzoo.utils import run_names
-from rlzoo.utils.cluster import cluster_plugins, is_first, log_name
+from rlzoo.utils.cluster import cluster_plugins, is_first, launcher_settings, log_name
 from rlzoo.utils.launch_checks import check_launcher, check_processes
 from rlzoo.utils.run_names import job_name, run_name
 from tests.helpers import warm
@@ -390,20 +389,6 @@ def test_ranks_that_were_suspended_together_blame_none(monkeypatch):
 
 
 @pytest.mark.parametrize("variables, devices", [(TORCHRUN, 2), (TASK, 1)])
-def test_launcher_sets_only_what_the_script_leaves_open(monkeypatch, variables, devices):
+def test_launcher_gives_the_numbers_of_devices_and_nodes(monkeypatch, variables, devices):
     launched(monkeypatch, variables)
-    layout = {"trainer.devices": devices, "trainer.num_nodes": 2 // devices}
-    assert trainer_choice([], has_gpu=True) == {"trainer": "gpu", **layout}
-    del layout["trainer.devices"]
-    assert trainer_choice(["trainer.devices=4"], has_gpu=False) == {"trainer": "cpu", **layout}
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("variables", [TORCHRUN, TASK])
-def test_launcher_keeps_the_devices_of_a_chosen_trainer(monkeypatch, variables):
-    launched(monkeypatch, variables)
-    assert declared_devices(["trainer=gpu4"], {}) == ["trainer.devices=4"]
-    assert declared_devices([], {"trainer": "gpu8"}) == ["trainer.devices=8"]
-    # These trainers leave the number to the launcher.
-    for name in ("cpu", "gpu", "slurm"):
-        assert declared_devices([f"trainer={name}"], {}) == []
+    assert launcher_settings() == {"trainer.devices": devices, "trainer.num_nodes": 2 // devices}

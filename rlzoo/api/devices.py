@@ -1,0 +1,62 @@
+"""Chooses the accelerator and the numbers of devices and nodes for `rlzoo.train`."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from omegaconf import DictConfig, OmegaConf
+
+from rlzoo.config.composition import compose_in_program
+from rlzoo.config.group_choices import chosen_groups
+from rlzoo.config.origins import is_set_by_user
+from rlzoo.config.python_overrides import configured_by, split_settings
+from rlzoo.config.schema import check_settings
+from rlzoo.utils.cluster import launcher_settings
+from rlzoo.utils.targets import is_node
+
+
+def recipe_devices(overrides: Sequence[str], settings: Mapping[str, Any]) -> list[str]:
+    """Returns an override that keeps a recipe's number of devices when its trainer is replaced.
+
+    The list is empty without a recipe, or if the user or a launcher decides on the trainer.
+    """
+    choices, _ = split_settings(settings)
+    chosen = chosen_groups(line.lstrip("+") for line in (*choices, *overrides))
+    if "experiment" not in chosen or "trainer" in chosen or launcher_settings():
+        return []
+    cfg = compose_in_program([chosen["experiment"], "run_dir=unused"], "train")
+    return [f"trainer.devices={cfg.trainer.devices}"]
+
+
+def follow_launcher(cfg: DictConfig) -> None:
+    """Takes the numbers of devices and nodes from torchrun or srun, unless the user chose them.
+
+    The user chooses a number by setting it, or by selecting a trainer such as `gpu4`, whose number
+    is above 1. It is kept, so that the startup check reports one that doesn't match the launcher's.
+    """
+    for key, started in launcher_settings().items():
+        configured = OmegaConf.select(cfg, key)
+        is_above_one = isinstance(configured, int) and configured > 1
+        if not is_set_by_user(cfg, key) and not is_above_one:
+            OmegaConf.update(cfg, key, started, force_add=True)
+
+
+def asks_for_cpu(cfg: DictConfig) -> bool:
+    return is_set_by_user(cfg, "trainer.accelerator") and cfg.trainer.accelerator == "cpu"
+
+
+def choose_gpu(
+    cfg: DictConfig, overrides: Sequence[str], chosen: dict[str, Any], settings: dict[str, Any]
+) -> None:
+    """Makes the GPU the default in `cfg.trainer`, if there is one."""
+    # Imported only after the settings are checked, since the import takes seconds.
+    import torch
+
+    if torch.cuda.is_available():
+        settings = dict(settings)
+        if isinstance(settings.get("trainer"), Mapping) and not is_node(settings["trainer"]):
+            # The mapping sets single keys, and must not replace the choice of the trainer.
+            settings |= {f"trainer.{key}": x for key, x in settings.pop("trainer").items()}
+        with configured_by(overrides, chosen | {"trainer": "gpu"} | settings) as for_gpu:
+            follow_launcher(for_gpu)
+            cfg.trainer = for_gpu.trainer
+        check_settings(cfg)
