@@ -14,6 +14,7 @@ from unittest import mock
 import numpy as np
 import pandas as pd
 import pytest
+import requests  # noqa: F401  # its first import adds a warnings filter
 import torch
 import transformers
 from hydra.core.global_hydra import GlobalHydra
@@ -141,3 +142,13 @@ def test_deepspeed_trains_again_after_an_evaluation(tmp_path):
 def test_rollouts_has_a_row_for_each_response(run_dir):
     run = rlzoo.load(run_dir)
     assert len(run.rollouts) == run.summary["responses"] == 16
+
+
+@pytest.mark.slow
+@pytest.mark.deepspeed
+def test_zero3_leaves_pytorchs_linear_function(tmp_path, monkeypatch):
+    # An earlier test's Trainer may have left DeepSpeed's function in place.
+    monkeypatch.setattr(torch.nn.functional, "linear", torch._C._nn.linear)
+    settings = (*warm.TOY, "strategy=deepspeed_zero3", "limits.max_responses=16", "report=false")
+    rlzoo.train(*settings, run_dir=str(tmp_path))
+    assert torch.nn.functional.linear is torch._C._nn.linear
