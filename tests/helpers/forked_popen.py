@@ -14,7 +14,7 @@ from torch.distributed.elastic.multiprocessing.subprocess_handler import subproc
 
 from rlzoo.rewards import watchdog
 from rlzoo.utils import supervisor
-from tests.helpers.forked import SERVER
+from tests.helpers.forked import SERVER, renew_thread_pool
 
 IN_NAMESPACE = ["ip", "netns", "exec"]
 
@@ -108,6 +108,7 @@ def join_network(namespace):
 
 def become(argv, streams, environment, cwd, network, new_session, forks_children):
     """Turns a forked process into the program."""
+    renew_thread_pool()
     os.chdir(cwd)
     if sys.platform == "linux":
         join_network(network)
