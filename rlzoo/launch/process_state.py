@@ -56,8 +56,6 @@ def restored_process() -> Iterator[None]:
     deterministic = torch.get_deterministic_debug_mode()
     cudnn = torch.backends.cudnn.benchmark, torch.backends.cudnn.deterministic
     fill = getattr(torch.utils.deterministic, "fill_uninitialized_memory")  # noqa: B009 (untyped)
-    # ZeRO-3 replaces this function permanently, with one that rounds differently.
-    linear = torch.nn.functional.linear
     progress_bars = transformers.utils.logging.is_progress_bar_enabled()
     try:
         # Saving CUDA's random states would initialize every GPU in this process, before the other
@@ -85,7 +83,6 @@ def restored_process() -> Iterator[None]:
         torch.set_deterministic_debug_mode(deterministic)
         torch.backends.cudnn.benchmark, torch.backends.cudnn.deterministic = cudnn
         setattr(torch.utils.deterministic, "fill_uninitialized_memory", fill)  # noqa: B010
-        torch.nn.functional.linear = linear
         if progress_bars:
             transformers.utils.logging.enable_progress_bar()
 

@@ -132,6 +132,15 @@ class DeepSpeed(DeepSpeedStrategy):
         parent = DDPStrategy if self.on_cpu else DeepSpeedStrategy
         parent.setup_environment(self)
 
+    def teardown(self) -> None:
+        """Restores PyTorch's `linear`, which ZeRO-3 replaces with one that rounds differently."""
+        from deepspeed.runtime.zero import Init
+        from deepspeed.runtime.zero.linear import zero3_linear_wrap
+
+        if nn.functional.linear is zero3_linear_wrap:
+            nn.functional.linear = Init.linear_bk
+        super().teardown()
+
     def setup_distributed(self) -> None:
         if not self.on_cpu:
             super().setup_distributed()

@@ -18,6 +18,7 @@ import requests  # noqa: F401  # its first import adds a warnings filter
 import torch
 import transformers
 from hydra.core.global_hydra import GlobalHydra
+from lightning import Trainer
 
 import rlzoo
 from rlzoo.errors import UserError
@@ -146,9 +147,16 @@ def test_rollouts_has_a_row_for_each_response(run_dir):
 
 @pytest.mark.slow
 @pytest.mark.deepspeed
-def test_zero3_leaves_pytorchs_linear_function(tmp_path, monkeypatch):
-    # An earlier test's Trainer may have left DeepSpeed's function in place.
-    monkeypatch.setattr(torch.nn.functional, "linear", torch._C._nn.linear)
-    settings = (*warm.TOY, "strategy=deepspeed_zero3", "limits.max_responses=16", "report=false")
-    rlzoo.train(*settings, run_dir=str(tmp_path))
+def test_zero3_in_a_trainer_leaves_pytorchs_linear_function(tmp_path):
+    trainer = Trainer(
+        accelerator="cpu",
+        strategy=rlzoo.DeepSpeed(stage=3),
+        max_steps=1,
+        logger=False,
+        enable_checkpointing=False,
+        default_root_dir=tmp_path,
+    )
+    with warm.process_kept():
+        trainer.fit(rlzoo.GRPO("tiny"), datamodule=make_data())
+    assert trainer.global_step == 1
     assert torch.nn.functional.linear is torch._C._nn.linear
