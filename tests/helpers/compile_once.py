@@ -48,5 +48,6 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, o
     """Locks test files too, since pytest compiles them with its own loader."""
     # With --assert=plain, or for doctests, Python's loader imports the file and takes the lock.
     rewrites = collector.config.option.assertmode == "rewrite"
-    with locked(collector.path) if rewrites and type(collector) is pytest.Module else nullcontext():
+    uses_own_loader = rewrites and type(collector) is pytest.Module
+    with locked(collector.path) if uses_own_loader else nullcontext():
         return (yield)
