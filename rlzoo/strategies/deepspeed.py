@@ -31,6 +31,7 @@ from rlzoo.strategies.earlier_engines import detach_engines, track_engine
 from rlzoo.strategies.optimizer_check import check_optimizer
 from rlzoo.strategies.single_files import is_fitting, load_file_weights, read_single_file
 from rlzoo.strategies.zero3_hooks import NO_LEAF_MODULES, adapt_hooks, allowing_no_leaf_modules
+from rlzoo.strategies.zero3_linear import replace_linear, restore_linear
 from rlzoo.types import Update
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.optional_packages import import_optional
@@ -133,12 +134,7 @@ class DeepSpeed(DeepSpeedStrategy):
         parent.setup_environment(self)
 
     def teardown(self) -> None:
-        """Restores PyTorch's `linear`, which ZeRO-3 replaces with one that rounds differently."""
-        from deepspeed.runtime.zero import Init
-        from deepspeed.runtime.zero.linear import zero3_linear_wrap
-
-        if nn.functional.linear is zero3_linear_wrap:
-            nn.functional.linear = Init.linear_bk
+        restore_linear()
         super().teardown()
 
     def setup_distributed(self) -> None:
@@ -156,8 +152,11 @@ class DeepSpeed(DeepSpeedStrategy):
         self._init_deepspeed_distributed()
 
     def init_deepspeed(self) -> None:
-        with allowing_no_leaf_modules((self.config or {})["zero_optimization"]):
+        zero = (self.config or {})["zero_optimization"]
+        with allowing_no_leaf_modules(zero):
             super().init_deepspeed()
+        if self.zero_stage_3 and zero.get("memory_efficient_linear", True):
+            replace_linear()
 
     def _setup_model_and_optimizer(
         self, model: nn.Module, optimizer: Optimizer | None, lr_scheduler: Any = None

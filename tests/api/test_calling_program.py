@@ -19,6 +19,7 @@ import torch
 import transformers
 from hydra.core.global_hydra import GlobalHydra
 from lightning import Trainer
+from lightning.pytorch.callbacks import LambdaCallback
 
 import rlzoo
 from rlzoo.errors import UserError
@@ -147,16 +148,24 @@ def test_rollouts_has_a_row_for_each_response(run_dir):
 
 @pytest.mark.slow
 @pytest.mark.deepspeed
-def test_zero3_in_a_trainer_leaves_pytorchs_linear_function(tmp_path):
-    trainer = Trainer(
-        accelerator="cpu",
-        strategy=rlzoo.DeepSpeed(stage=3),
-        max_steps=1,
-        logger=False,
-        enable_checkpointing=False,
-        default_root_dir=tmp_path,
-    )
+def test_zero3_replaces_pytorchs_linear_function_only_during_each_fit(tmp_path):
+    is_replaced = []
+
+    def record(*_):
+        is_replaced.append(torch.nn.functional.linear is not torch._C._nn.linear)
+
+    algo = rlzoo.GRPO("tiny")
     with warm.process_kept():
-        trainer.fit(rlzoo.GRPO("tiny"), datamodule=make_data())
-    assert trainer.global_step == 1
-    assert torch.nn.functional.linear is torch._C._nn.linear
+        for _ in range(2):
+            trainer = Trainer(
+                accelerator="cpu",
+                strategy=rlzoo.DeepSpeed(stage=3),
+                callbacks=[LambdaCallback(on_train_start=record)],
+                max_steps=1,
+                logger=False,
+                enable_checkpointing=False,
+                default_root_dir=tmp_path,
+            )
+            trainer.fit(algo, datamodule=make_data())
+            record()
+    assert is_replaced == [True, False, True, False]
