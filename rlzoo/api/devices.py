@@ -15,14 +15,17 @@ from rlzoo.utils.targets import is_node
 
 
 def recipe_devices(overrides: Sequence[str], settings: Mapping[str, Any]) -> list[str]:
-    """Returns an override that keeps a recipe's number of devices when its trainer is replaced.
+    """Returns overrides for the numbers of devices and nodes when a recipe's trainer is replaced.
 
-    The list is empty without a recipe, or if the user or a launcher decides on the trainer.
+    Under torchrun or srun, the launcher's numbers apply. Otherwise the recipe keeps its number of
+    devices. The list is empty without a recipe, or if the user chooses the trainer.
     """
     choices, _ = split_settings(settings)
     chosen = chosen_groups(line.lstrip("+") for line in (*choices, *overrides))
-    if "experiment" not in chosen or "trainer" in chosen or launcher_settings():
+    if "experiment" not in chosen or "trainer" in chosen:
         return []
+    if started := launcher_settings():
+        return [f"{key}={count}" for key, count in started.items()]
     cfg = compose_in_program([chosen["experiment"], "run_dir=unused"], "train")
     return [f"trainer.devices={cfg.trainer.devices}"]
 

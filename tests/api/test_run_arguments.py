@@ -122,11 +122,22 @@ def test_mapping_of_trainer_settings_keeps_the_gpu(settings_of, monkeypatch):
 
 
 OWN_TRAINERS = {"auto": "devices: auto", "required": "devices: ???", "nodes": "num_nodes: 5"}
+OWN_RECIPE = """# @package _global_
+defaults:
+  - override /trainer: gpu4
+trainer: {devices: 2}
+"""
+EXP3 = ["experiment=open_rs/exp3", "model=tiny", "data=arithmetic"]
 # Overrides, keywords, whether there is a GPU, and the expected numbers of devices and nodes.
 # torchrun starts 2 processes on each of 3 nodes.
 LAYOUTS = [
     ([], {}, False, (2, 3)),
-    (["experiment=open_rs/exp3", "model=tiny", "data=arithmetic"], {}, True, (2, 3)),
+    (EXP3, {}, True, (2, 3)),
+    (EXP3, {"trainer": {"accelerator": "cpu"}}, False, (2, 3)),
+    (["experiment=own"], {}, False, (2, 3)),
+    (["experiment=own", "devices=4"], {}, True, (4, 3)),
+    ([], {"experiment": "own"}, True, (2, 3)),
+    ([], {"experiment": "own", "trainer": {"num_nodes": 5}}, True, (2, 5)),
     (["devices=4"], {}, True, (4, 3)),
     (["trainer.num_nodes=1"], {}, False, (2, 1)),
     ([], {"trainer": {"devices": 4}}, False, (4, 3)),
@@ -145,6 +156,8 @@ def test_launcher_sets_only_the_numbers_that_the_script_leaves_open(
     (tmp_path / "trainer").mkdir()
     for name, line in OWN_TRAINERS.items():
         (tmp_path / "trainer" / f"{name}.yaml").write_text(f"defaults: [cpu, _self_]\n{line}")
+    (tmp_path / "experiment").mkdir()
+    (tmp_path / "experiment" / "own.yaml").write_text(OWN_RECIPE)
     torchrun = {"TORCHELASTIC_RUN_ID": "none", "WORLD_SIZE": "6", "LOCAL_WORLD_SIZE": "2"}
     for name, value in torchrun.items():
         monkeypatch.setenv(name, value)
