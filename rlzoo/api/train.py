@@ -482,13 +482,14 @@ def fit(cfg: DictConfig) -> None:
             " or trial=True."
         )
     with messages_shown():
-        if cfg.trainer.devices * cfg.trainer.num_nodes > 1 and launchers_rank() is None:
+        devices, nodes = cfg.trainer.devices, cfg.trainer.num_nodes
+        if devices * nodes > 1 and launchers_rank() is None:
             raise UserError(
-                f"trainer.num_nodes={cfg.trainer.num_nodes} with"
-                f" trainer.devices={cfg.trainer.devices}: start the program with torchrun"
-                f" --nproc-per-node {cfg.trainer.devices} PROGRAM, or under SLURM with srun"
-                f" --ntasks-per-node {cfg.trainer.devices} python PROGRAM. Each process will run"
-                " the whole script."
+                f"trainer.num_nodes={nodes} with trainer.devices={devices}: start the program with"
+                f" torchrun --nnodes {nodes} --nproc-per-node {devices} PROGRAM, or under SLURM"
+                f" with srun --nodes {nodes} --ntasks-per-node {devices} python PROGRAM (add"
+                f" --gpus-per-node {devices} to train on GPUs). Each process will run the whole"
+                " script."
             )
         check_processes(cfg.trainer, sweep=False, run_dir=str(cfg.run_dir))
         # Forget the signals that an earlier run in this process received.
