@@ -10,7 +10,8 @@ from rlzoo.config.group_choices import chosen_groups
 from rlzoo.config.origins import is_set_by_user
 from rlzoo.config.python_overrides import configured_by, split_settings
 from rlzoo.config.schema import check_settings
-from rlzoo.utils.cluster import launcher_settings
+from rlzoo.errors import UserError
+from rlzoo.utils.cluster import launcher_settings, launchers_rank
 from rlzoo.utils.targets import is_node
 
 
@@ -43,14 +44,10 @@ def follow_launcher(cfg: DictConfig) -> None:
             OmegaConf.update(cfg, key, started, force_add=True)
 
 
-def asks_for_cpu(cfg: DictConfig) -> bool:
-    return is_set_by_user(cfg, "trainer.accelerator") and cfg.trainer.accelerator == "cpu"
-
-
 def choose_gpu(
     cfg: DictConfig, overrides: Sequence[str], chosen: dict[str, Any], settings: dict[str, Any]
 ) -> None:
-    """Makes the GPU the default in `cfg.trainer`, if there is one."""
+    """Makes the GPU the default in `cfg.trainer`, unless there is none or the CPU is requested."""
     # Imported only after the settings are checked, since the import takes seconds.
     import torch
 
@@ -60,6 +57,26 @@ def choose_gpu(
             # The mapping sets single keys, and must not replace the choice of the trainer.
             settings |= {f"trainer.{key}": x for key, x in settings.pop("trainer").items()}
         with configured_by(overrides, chosen | {"trainer": "gpu"} | settings) as for_gpu:
+            if for_gpu.trainer.accelerator == "cpu":
+                return
             follow_launcher(for_gpu)
             cfg.trainer = for_gpu.trainer
         check_settings(cfg)
+
+
+def require_launcher(devices: int, nodes: int) -> None:
+    """Raises a UserError if the run needs several processes, but no launcher has started them."""
+    if devices * nodes <= 1 or launchers_rank() is not None:
+        return
+    torchrun = f"torchrun --nproc-per-node {devices} PROGRAM"
+    if nodes > 1:
+        torchrun = (
+            f"torchrun --nproc-per-node {devices} --nnodes {nodes} --node-rank RANK"
+            " --master-addr HEAD PROGRAM on each node"
+        )
+    raise UserError(
+        f"trainer.num_nodes={nodes} with trainer.devices={devices}: start the program with"
+        f" {torchrun}, or under SLURM with srun --nodes {nodes} --ntasks-per-node {devices} python"
+        f" PROGRAM. To train on GPUs, also pass --gpus-per-node {devices} to srun. Each process"
+        " will run the whole script."
+    )

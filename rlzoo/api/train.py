@@ -17,7 +17,7 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.errors import HydraException
 from omegaconf import DictConfig, OmegaConf
 
-from rlzoo.api.devices import asks_for_cpu, choose_gpu, follow_launcher, recipe_devices
+from rlzoo.api.devices import choose_gpu, follow_launcher, recipe_devices, require_launcher
 from rlzoo.api.given_callbacks import callback_choices, callback_list, check_checkpoint_callback
 from rlzoo.config.algorithm_nodes import nearest_class
 from rlzoo.config.choices import (
@@ -51,12 +51,7 @@ from rlzoo.launch.run_dir import unchanged_if_refused
 from rlzoo.logs.run_folder import INPUTS, Content, folder_content
 from rlzoo.models.freeing import free_large_algorithms
 from rlzoo.records import local
-from rlzoo.utils.cluster import (
-    is_first,
-    launchers_rank,
-    srun_ranks,
-    under_torchrun,
-)
+from rlzoo.utils.cluster import is_first, srun_ranks, under_torchrun
 from rlzoo.utils.launch_checks import check_processes
 from rlzoo.utils.own_files import reserve
 from rlzoo.utils.plain_values import leaves
@@ -170,10 +165,8 @@ def train(
                 with unchanged_if_refused(Path(cfg.run_dir)):
                     with resumed_run(cfg):
                         add_inputs(cfg, model, tokenizer, data, split_rows)
-                        stays_on_cpu = asks_for_cpu(cfg)
                     check_start(cfg)
-                    if not stays_on_cpu:
-                        choose_gpu(cfg, overrides, chosen, settings)
+                    choose_gpu(cfg, overrides, chosen, settings)
                     fit(cfg)
                 wait_for_results()
                 return trained_run(cfg, objects)
@@ -482,15 +475,7 @@ def fit(cfg: DictConfig) -> None:
             " or trial=True."
         )
     with messages_shown():
-        devices, nodes = cfg.trainer.devices, cfg.trainer.num_nodes
-        if devices * nodes > 1 and launchers_rank() is None:
-            raise UserError(
-                f"trainer.num_nodes={nodes} with trainer.devices={devices}: start the program with"
-                f" torchrun --nnodes {nodes} --nproc-per-node {devices} PROGRAM, or under SLURM"
-                f" with srun --nodes {nodes} --ntasks-per-node {devices} python PROGRAM (add"
-                f" --gpus-per-node {devices} to train on GPUs). Each process will run the whole"
-                " script."
-            )
+        require_launcher(cfg.trainer.devices, cfg.trainer.num_nodes)
         check_processes(cfg.trainer, sweep=False, run_dir=str(cfg.run_dir))
         # Forget the signals that an earlier run in this process received.
         received.clear()

@@ -148,7 +148,7 @@ def test_rollouts_has_a_row_for_each_response(run_dir):
 
 @pytest.mark.slow
 @pytest.mark.deepspeed
-def test_zero3_replaces_pytorchs_linear_function_only_during_each_fit(tmp_path):
+def test_zero3_replaces_linear_only_during_each_fit(tmp_path):
     is_replaced = []
 
     def record(*_):

@@ -121,8 +121,29 @@ def test_mapping_of_trainer_settings_keeps_the_gpu(settings_of, monkeypatch):
     assert not cfg.get("eval")
 
 
-OWN_TRAINERS = {"auto": "devices: auto", "required": "devices: ???", "nodes": "num_nodes: 5"}
-OWN_RECIPE = """# @package _global_
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "recipe, keywords, accelerator",
+    [
+        ("defaults: [override /trainer: gpu4]\ntrainer: {accelerator: gpu}", {}, "gpu"),
+        ("defaults: [override /trainer: gpu4]", {"accelerator": "cpu"}, "cpu"),
+        ("trainer: {accelerator: cpu}", {}, "cpu"),
+    ],
+)
+def test_recipe_trains_on_the_requested_accelerator(
+    settings_of, monkeypatch, tmp_path, recipe, keywords, accelerator
+):
+    (tmp_path / "experiment").mkdir()
+    (tmp_path / "experiment" / "user.yaml").write_text(f"# @package _global_\n{recipe}")
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    search_path = f"hydra.searchpath=[file://{tmp_path}]"
+    cfg = settings_of(rlzoo.train, search_path, "experiment=user", **keywords)
+    assert cfg.trainer.accelerator == accelerator
+    assert cfg.trainer.deterministic == (accelerator == "cpu")
+
+
+USER_TRAINERS = {"auto": "devices: auto", "required": "devices: ???", "nodes": "num_nodes: 5"}
+USER_RECIPE = """# @package _global_
 defaults:
   - override /trainer: gpu4
 trainer: {devices: 2}
@@ -134,10 +155,10 @@ LAYOUTS = [
     ([], {}, False, (2, 3)),
     (EXP3, {}, True, (2, 3)),
     (EXP3, {"trainer": {"accelerator": "cpu"}}, False, (2, 3)),
-    (["experiment=own"], {}, False, (2, 3)),
-    (["experiment=own", "devices=4"], {}, True, (4, 3)),
-    ([], {"experiment": "own"}, True, (2, 3)),
-    ([], {"experiment": "own", "trainer": {"num_nodes": 5}}, True, (2, 5)),
+    (["experiment=user"], {}, False, (2, 3)),
+    (["experiment=user", "devices=4"], {}, True, (4, 3)),
+    ([], {"experiment": "user"}, True, (2, 3)),
+    ([], {"experiment": "user", "trainer": {"num_nodes": 5}}, True, (2, 5)),
     (["devices=4"], {}, True, (4, 3)),
     (["trainer.num_nodes=1"], {}, False, (2, 1)),
     ([], {"trainer": {"devices": 4}}, False, (4, 3)),
@@ -154,10 +175,10 @@ def test_launcher_sets_only_the_numbers_that_the_script_leaves_open(
     settings_of, monkeypatch, tmp_path, overrides, keywords, has_gpu, layout
 ):
     (tmp_path / "trainer").mkdir()
-    for name, line in OWN_TRAINERS.items():
+    for name, line in USER_TRAINERS.items():
         (tmp_path / "trainer" / f"{name}.yaml").write_text(f"defaults: [cpu, _self_]\n{line}")
     (tmp_path / "experiment").mkdir()
-    (tmp_path / "experiment" / "own.yaml").write_text(OWN_RECIPE)
+    (tmp_path / "experiment" / "user.yaml").write_text(USER_RECIPE)
     torchrun = {"TORCHELASTIC_RUN_ID": "none", "WORLD_SIZE": "6", "LOCAL_WORLD_SIZE": "2"}
     for name, value in torchrun.items():
         monkeypatch.setenv(name, value)

@@ -59,7 +59,7 @@ NOT_SETTINGS = {  # `name=value` of something else
 }
 OTHER_PROGRAMS = {  # options of torchrun, srun, submitit, hf, docker, pip, vllm serve and Hydra
     "--speculative-config",
-    *("--nproc-per-node", "--nnodes", "--master-port"),
+    *("--nproc-per-node", "--nnodes", "--node-rank", "--master-addr", "--master-port"),
     *("--nodes", "--ntasks", "--ntasks-per-node", "--gpus-per-node", "--gpus-per-task"),
     *("--signal", "--signals-to-handle", "--shutdown-timeout"),
     *("--repo-type", "--local-dir", "--shm-size", "--no-build-isolation"),
