@@ -108,6 +108,21 @@ def test_text_reaches_no_parameter_that_takes_none():
             assert call.error.startswith(f"the argument {name} must be ")
 
 
+@pytest.mark.parametrize("items", ["[1 2]", "[1.5 e3]", "[[1] [2]]"])
+def test_values_without_a_comma_are_not_joined(items):
+    (call,) = make_format("own quotes").parse("<|do>call:tool{items:" + items + "}<do|>")
+    assert call.error == "the value of items cannot be read"
+
+
+@pytest.mark.parametrize("name", ["own quotes", "json alone"])
+def test_a_call_is_found_after_one_that_is_cut_off(name):
+    format_ = make_format(name)
+    call = Call("tool", {"items": [1, {"a": [2]}]})
+    text = written_answer(format_, format_.calls.style.message([call]))
+    for end in range(text.index("[1"), len(text)):
+        assert format_.parse(f"{text[:end]} Again: {text}")[-1] == call, text[:end]
+
+
 def test_quoted_value_in_json_gets_the_type_of_its_parameter():
     format_ = make_format("json alone")
 

@@ -91,6 +91,15 @@ def test_tool_calls_are_found_in_linear_time(name):
 
 
 @pytest.mark.parametrize(
+    ("name", "opening"),
+    [("own quotes", "<|do>call:calculator{more:[{"), ("json alone", '{"name":')],
+)
+def test_unclosed_brackets_are_read_once(name, opening):
+    """A policy may repeat the beginning of a call for all of its 16,000 tokens."""
+    assert seconds(tool_format(TEMPLATES[name]).parse, repeated("", opening, 64_000)) < 1
+
+
+@pytest.mark.parametrize(
     "response", ["It makes 1" + r"\a" * 22 + "1word", r"\boxed{1}" + ", or" * 17 + r"@\boxed{2}"]
 )
 def test_short_repetition_takes_no_exponential_time(response):

@@ -50,11 +50,12 @@ class JsonCalls(CallSyntax):
         """Reads an object that nothing marks as a call, and that may therefore be ordinary text."""
         is_marked = text.startswith(PYTHON_TAG, start)
         start = skip_spaces(text, start + is_marked * len(PYTHON_TAG))
-        value, end = json_at(text, start)
-        if not isinstance(value, dict):
+        value, end = object_at(text, start)
+        if value is None:
             named = re.compile(rf'\{{\s*"{re.escape(self.name_key)}"\s*:')
             is_call = is_marked or bool(named.match(text, start))
-            return (self._parse(text[start:], parameters) if is_call else []), start + is_marked
+            calls = self._parse(text[start:], parameters) if is_call else []
+            return calls, max(end, start + is_marked)
         name = value.get(self.name_key)
         has_arguments = any(key in value for key in self._arguments_keys)
         is_call = is_marked or (isinstance(name, str) and (name in parameters or has_arguments))
@@ -78,6 +79,18 @@ class JsonCalls(CallSyntax):
             return Call(error=f'a call needs a "{self.name_key}" and "{self.arguments_key}"')
         arguments: Any = next((call[key] for key in self._arguments_keys if key in call), {})
         return typed_call(call[self.name_key], arguments, parameters)
+
+
+def object_at(text: str, start: int) -> tuple[dict[str, Any] | None, int]:
+    """Returns the JSON object at `start` and its end, or None and where the next one may begin."""
+    try:
+        value, end = json.JSONDecoder().raw_decode(text, start)
+    except json.JSONDecodeError as error:
+        # Earlier braces are part of the invalid object. Trying each would take quadratic time.
+        return None, max(start, text.rfind("{", start, error.pos + 1))
+    except INVALID:
+        return None, start
+    return (value, end) if isinstance(value, dict) else (None, start)
 
 
 def skip_spaces(text: str, start: int) -> int:

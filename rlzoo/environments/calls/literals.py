@@ -31,7 +31,7 @@ def as_json(text: str, start: int, quote: str) -> tuple[str, int]:
     """Converts the literal at `start` to JSON; returns that and the literal's end.
 
     Raises:
-        ValueError: the literal does not end.
+        ValueError: the literal does not end, or a separator is missing.
     """
     marked = f"{re.escape(quote)}(?P<marked>.*?){re.escape(quote)}" if quote else "(?P<marked>(?!))"
     token = re.compile(
@@ -46,17 +46,26 @@ def as_json(text: str, start: int, quote: str) -> tuple[str, int]:
         takes_key = brackets[-1:] == ["{"] and pieces[-1] in ("{", ",")
         if takes_key and (match := bare_key.match(text, position)):
             key = match[1].strip().removeprefix(quote).removesuffix(quote)
-            pieces.append(f"{json.dumps(key)}:")
+            piece = f"{json.dumps(key)}:"
         elif match := token.match(text, position):
-            pieces.append(convert_token(match))
+            piece = convert_token(match)
         else:
             raise ValueError("the literal does not end")
+        # This also stops an unclosed literal at the next call, so no text is read many times.
+        if pieces and lacks_separator(pieces[-1], piece):
+            raise ValueError("a separator is missing")
+        pieces.append(piece)
         position = match.end()
-        if pieces[-1] in ("[", "{"):
-            brackets.append(pieces[-1])
-        elif pieces[-1] in ("]", "}"):
+        if piece in ("[", "{"):
+            brackets.append(piece)
+        elif piece in ("]", "}"):
             del brackets[-1:]
     return "".join(pieces), position
+
+
+def lacks_separator(previous: str, piece: str) -> bool:
+    """Returns whether `piece` begins a value directly after the end of another."""
+    return not previous.endswith(("[", "{", ",", ":")) and piece not in ("]", "}", ",", ":")
 
 
 def convert_token(token: re.Match[str]) -> str:
