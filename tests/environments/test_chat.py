@@ -90,6 +90,7 @@ ALONE = CALL.replace("arguments", "parameters")
         (f"<|python_tag|>{ALONE}", 1),  # Llama 3.1 begins so in its environment "ipython"
         (f"I compute it. {ALONE}", 1),
         (f"{ALONE}; {ALONE}", 2),
+        (f"<|python_tag|>[{ALONE}, {ALONE}]", 2),
         ("{3, 7} is the set.", 0),
         ('{"name": "Ann", "age": 3} is the person.', 0),
         ("The set {1, 2} and {", 0),

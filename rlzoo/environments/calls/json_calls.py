@@ -50,8 +50,10 @@ class JsonCalls(CallSyntax):
         """Reads an object that nothing marks as a call, and that may therefore be ordinary text."""
         is_marked = text.startswith(PYTHON_TAG, start)
         start = skip_spaces(text, start + is_marked * len(PYTHON_TAG))
-        value, end = object_at(text, start)
-        if value is None:
+        value, end = json_or_next_brace(text, start)
+        if isinstance(value, list):
+            return self._parse(text[start:end], parameters), end
+        if not isinstance(value, dict):
             named = re.compile(rf'\{{\s*"{re.escape(self.name_key)}"\s*:')
             is_call = is_marked or bool(named.match(text, start))
             calls = self._parse(text[start:], parameters) if is_call else []
@@ -81,16 +83,18 @@ class JsonCalls(CallSyntax):
         return typed_call(call[self.name_key], arguments, parameters)
 
 
-def object_at(text: str, start: int) -> tuple[dict[str, Any] | None, int]:
-    """Returns the JSON object at `start` and its end, or None and where the next one may begin."""
+def json_or_next_brace(text: str, start: int) -> tuple[Any, int]:
+    """Returns the JSON value at `start` and its end.
+
+    If there is no valid value, returns None and the position from which to search for the next.
+    """
     try:
-        value, end = json.JSONDecoder().raw_decode(text, start)
+        return json.JSONDecoder().raw_decode(text, start)
     except json.JSONDecodeError as error:
-        # Earlier braces are part of the invalid object. Trying each would take quadratic time.
+        # Earlier braces are part of the invalid value. Trying each would take quadratic time.
         return None, max(start, text.rfind("{", start, error.pos + 1))
     except INVALID:
         return None, start
-    return (value, end) if isinstance(value, dict) else (None, start)
 
 
 def skip_spaces(text: str, start: int) -> int:

@@ -51,7 +51,7 @@ def as_json(text: str, start: int, quote: str) -> tuple[str, int]:
             piece = convert_token(match)
         else:
             raise ValueError("the literal does not end")
-        # This also stops an unclosed literal at the next call, so no text is read many times.
+        # Stopping here keeps the time linear when a response repeats an unclosed call.
         if pieces and lacks_separator(pieces[-1], piece):
             raise ValueError("a separator is missing")
         pieces.append(piece)
