@@ -17,7 +17,7 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.errors import HydraException
 from omegaconf import DictConfig, OmegaConf
 
-from rlzoo.api.devices import choose_gpu, follow_launcher, recipe_devices, require_launcher
+from rlzoo.api.devices import choose_gpu, default_trainers, follow_launcher, require_launcher
 from rlzoo.api.given_callbacks import callback_choices, callback_list, check_checkpoint_callback
 from rlzoo.config.algorithm_nodes import nearest_class
 from rlzoo.config.choices import (
@@ -147,10 +147,12 @@ def train(
             callbacks = callback_list(callbacks, sampler)
             names = [override_key(text) for text in (*overrides, *settings)]
             reward = choose_reward(reward, environment, names)
-            chosen = {"trainer": "cpu"} | tool_choice(tools, environment, agent)
+            chosen = tool_choice(tools, environment, agent)
             with search_path_of(overrides):
                 chosen |= component_choices(algo, sampler, model, data, reward)
-                overrides = (*recipe_devices(overrides, settings), *overrides)
+                trainers = default_trainers(overrides, settings)
+            overrides = (*trainers.overrides, *overrides)
+            chosen |= {"trainer": trainers.without_gpu}
             chosen |= callback_choices(callbacks, overrides, settings)
             overrides, arguments = split_object_arguments(overrides, chosen)
             settings, split_rows = take_split_rows(arguments | settings)
@@ -166,7 +168,7 @@ def train(
                     with resumed_run(cfg):
                         add_inputs(cfg, model, tokenizer, data, split_rows)
                     check_start(cfg)
-                    choose_gpu(cfg, overrides, chosen, settings)
+                    choose_gpu(cfg, overrides, chosen | {"trainer": trainers.with_gpu}, settings)
                     fit(cfg)
                 wait_for_results()
                 return trained_run(cfg, objects)

@@ -68,6 +68,15 @@ def recipe_warnings(overrides: Sequence[str], user_keys: Collection[str]) -> lis
     ]
 
 
+def selected_options(overrides: list[str]) -> dict[str, Any]:
+    """Returns the option of each group that a file or an override chooses in place of the default.
+
+    Hydra must be initialized.
+    """
+    loader = cast(ConfigLoaderImpl, GlobalHydra.instance().config_loader())
+    return read_layers(loader, overrides).choices
+
+
 def find_conflicts(
     overrides: Sequence[str], loader: ConfigLoaderImpl | None = None
 ) -> list[Conflict]:

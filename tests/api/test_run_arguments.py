@@ -128,6 +128,7 @@ def test_mapping_of_trainer_settings_keeps_the_gpu(settings_of, monkeypatch):
         ("defaults: [override /trainer: gpu4]\ntrainer: {accelerator: gpu}", {}, "gpu"),
         ("defaults: [override /trainer: gpu4]", {"accelerator": "cpu"}, "cpu"),
         ("trainer: {accelerator: cpu}", {}, "cpu"),
+        ("defaults: [override /trainer: cpu]", {}, "cpu"),
     ],
 )
 def test_recipe_trains_on_the_requested_accelerator(
@@ -140,6 +141,31 @@ def test_recipe_trains_on_the_requested_accelerator(
     cfg = settings_of(rlzoo.train, search_path, "experiment=user", **keywords)
     assert cfg.trainer.accelerator == accelerator
     assert cfg.trainer.deterministic == (accelerator == "cpu")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "base, has_gpu, expected",
+    [
+        ("gpu", True, ("gpu", 0.25)),
+        ("gpu", False, ("cpu", 1.0)),
+        ("cpu", True, ("cpu", 0.25)),
+        ("cpu", False, ("cpu", 0.25)),
+    ],
+)
+def test_recipe_keeps_its_trainer_if_the_machine_can_run_it(
+    settings_of, monkeypatch, tmp_path, base, has_gpu, expected
+):
+    files = {
+        "trainer": f"defaults: [{base}, _self_]\ngradient_clip_val: 0.25",
+        "experiment": "# @package _global_\ndefaults: [override /trainer: user]",
+    }
+    for group, text in files.items():
+        (tmp_path / group).mkdir()
+        (tmp_path / group / "user.yaml").write_text(text)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: has_gpu)
+    cfg = settings_of(rlzoo.train, f"hydra.searchpath=[file://{tmp_path}]", experiment="user")
+    assert (cfg.trainer.accelerator, cfg.trainer.gradient_clip_val) == expected
 
 
 USER_TRAINERS = {"auto": "devices: auto", "required": "devices: ???", "nodes": "num_nodes: 5"}
