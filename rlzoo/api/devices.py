@@ -21,14 +21,15 @@ class DefaultTrainers(NamedTuple):
 
     without_gpu: str = "cpu"
     with_gpu: str = "gpu"
-    # The numbers of devices and nodes, as overrides for either trainer.
-    overrides: Sequence[str] = ()
+    # These set the numbers of devices and nodes of either trainer.
+    device_overrides: Sequence[str] = ()
 
 
 def default_trainers(overrides: Sequence[str], settings: Mapping[str, Any]) -> DefaultTrainers:
-    """Keeps the trainer that a recipe selects, unless it needs a GPU and there is none.
+    """Returns the trainer configs to use with and without a GPU.
 
-    The recipe also keeps its number of devices, except under torchrun or srun, whose numbers apply.
+    A trainer that a recipe selects is used, but a GPU trainer falls back to `cpu` without a GPU.
+    The recipe's number of devices applies, unless torchrun or srun started the program.
     """
     choices, _ = split_settings(settings)
     chosen = chosen_groups(line.lstrip("+") for line in (*choices, *overrides))
@@ -40,9 +41,17 @@ def default_trainers(overrides: Sequence[str], settings: Mapping[str, Any]) -> D
         devices = [f"{key}={count}" for key, count in numbers.items()]
         selected = selected_options(recipe).get("trainer")
         if selected is None:
-            return DefaultTrainers(overrides=devices)
+            return DefaultTrainers(device_overrides=devices)
         without_gpu = selected if cfg.trainer.accelerator == "cpu" else "cpu"
         return DefaultTrainers(without_gpu, selected, devices)
+
+
+def flatten_trainer(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Turns `trainer={KEY: VALUE}` into dotted keys, so that the default trainer still applies."""
+    flat = dict(settings)
+    if isinstance(flat.get("trainer"), Mapping) and not is_node(flat["trainer"]):
+        flat |= {f"trainer.{key}": value for key, value in flat.pop("trainer").items()}
+    return flat
 
 
 def follow_launcher(cfg: DictConfig) -> None:
@@ -61,19 +70,15 @@ def follow_launcher(cfg: DictConfig) -> None:
 def choose_gpu(
     cfg: DictConfig, overrides: Sequence[str], chosen: dict[str, Any], settings: dict[str, Any]
 ) -> None:
-    """Replaces `cfg.trainer` with the one for a GPU, unless there is none or the CPU is requested.
+    """Switches `cfg.trainer` to the GPU if one is available and the CPU isn't requested.
 
     Args:
-        chosen: the default of each config group, including the trainer for a GPU.
+        chosen: the default of each config group on a machine with a GPU.
     """
     # Imported only after the settings are checked, since the import takes seconds.
     import torch
 
     if torch.cuda.is_available():
-        settings = dict(settings)
-        if isinstance(settings.get("trainer"), Mapping) and not is_node(settings["trainer"]):
-            # The mapping sets single keys, and must not replace the choice of the trainer.
-            settings |= {f"trainer.{key}": x for key, x in settings.pop("trainer").items()}
         with configured_by(overrides, chosen | settings) as for_gpu:
             if for_gpu.trainer.accelerator == "cpu":
                 return

@@ -17,7 +17,13 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.errors import HydraException
 from omegaconf import DictConfig, OmegaConf
 
-from rlzoo.api.devices import choose_gpu, default_trainers, follow_launcher, require_launcher
+from rlzoo.api.devices import (
+    choose_gpu,
+    default_trainers,
+    flatten_trainer,
+    follow_launcher,
+    require_launcher,
+)
 from rlzoo.api.given_callbacks import callback_choices, callback_list, check_checkpoint_callback
 from rlzoo.config.algorithm_nodes import nearest_class
 from rlzoo.config.choices import (
@@ -151,11 +157,11 @@ def train(
             with search_path_of(overrides):
                 chosen |= component_choices(algo, sampler, model, data, reward)
                 trainers = default_trainers(overrides, settings)
-            overrides = (*trainers.overrides, *overrides)
+            overrides = (*trainers.device_overrides, *overrides)
             chosen |= {"trainer": trainers.without_gpu}
             chosen |= callback_choices(callbacks, overrides, settings)
             overrides, arguments = split_object_arguments(overrides, chosen)
-            settings, split_rows = take_split_rows(arguments | settings)
+            settings, split_rows = take_split_rows(arguments | flatten_trainer(settings))
             with configured_by(overrides, chosen | settings) as cfg:
                 follow_launcher(cfg)
                 if data is None and not any(text.startswith("data=") for text in overrides):

@@ -114,10 +114,16 @@ def test_loaded_model_takes_a_tokenizer_folder_and_stays_on_the_cpu(settings_of,
 
 
 @pytest.mark.slow
-def test_mapping_of_trainer_settings_keeps_the_gpu(settings_of, monkeypatch):
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-    cfg = settings_of(rlzoo.train, trainer={"gradient_clip_val": 0.5}, eval=None)
-    assert (cfg.trainer.accelerator, cfg.trainer.gradient_clip_val) == ("gpu", 0.5)
+@pytest.mark.parametrize("recipe, device", [([], "gpu"), (["experiment=user"], "cpu")])
+def test_mapping_of_trainer_settings_keeps_the_accelerator(
+    settings_of, monkeypatch, tmp_path, recipe, device
+):
+    (tmp_path / "experiment").mkdir()
+    (tmp_path / "experiment" / "user.yaml").write_text(USER_RECIPE)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: device == "gpu")
+    overrides = f"hydra.searchpath=[file://{tmp_path}]", *recipe
+    cfg = settings_of(rlzoo.train, *overrides, trainer={"gradient_clip_val": 0.5}, eval=None)
+    assert (cfg.trainer.accelerator, cfg.trainer.gradient_clip_val) == (device, 0.5)
     assert not cfg.get("eval")
 
 
@@ -153,7 +159,7 @@ def test_recipe_trains_on_the_requested_accelerator(
         ("cpu", False, ("cpu", 0.25)),
     ],
 )
-def test_recipe_keeps_its_trainer_if_the_machine_can_run_it(
+def test_recipe_trainer_is_kept_unless_its_gpu_is_missing(
     settings_of, monkeypatch, tmp_path, base, has_gpu, expected
 ):
     files = {

@@ -47,7 +47,7 @@ class JsonCalls(CallSyntax):
     def _read_untagged(
         self, text: str, start: int, parameters: Parameters
     ) -> tuple[list[Call], int]:
-        """Reads an object that nothing marks as a call, and that may therefore be ordinary text."""
+        """Reads JSON without enclosing tags. Without `PYTHON_TAG`, it may be ordinary text."""
         is_marked = text.startswith(PYTHON_TAG, start)
         start = skip_spaces(text, start + is_marked * len(PYTHON_TAG))
         value, end = json_or_next_brace(text, start)
