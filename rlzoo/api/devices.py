@@ -50,7 +50,8 @@ def flatten_trainer(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Turns `trainer={KEY: VALUE}` into dotted keys, so that the default trainer still applies."""
     flat = dict(settings)
     if isinstance(flat.get("trainer"), Mapping) and not is_node(flat["trainer"]):
-        flat |= {f"trainer.{key}": value for key, value in flat.pop("trainer").items()}
+        trainer = flat.pop("trainer")
+        flat |= {f"trainer.{key}": value for key, value in trainer.items()}
     return flat
 
 

@@ -57,7 +57,7 @@ class JsonCalls(CallSyntax):
             named = re.compile(rf'\{{\s*"{re.escape(self.name_key)}"\s*:')
             is_call = is_marked or bool(named.match(text, start))
             calls = self._parse(text[start:], parameters) if is_call else []
-            return calls, max(end, start + is_marked)
+            return calls, max(end, start + 1)
         name = value.get(self.name_key)
         has_arguments = any(key in value for key in self._arguments_keys)
         is_call = is_marked or (isinstance(name, str) and (name in parameters or has_arguments))
