@@ -9,8 +9,9 @@ from rlzoo.config.composition import search_path
 from rlzoo.config.group_choices import chosen_groups
 from rlzoo.config.origins import is_set_by_user
 from rlzoo.config.python_overrides import configured_by, split_settings
-from rlzoo.config.recipes import selected_options
+from rlzoo.config.recipes import layers_of
 from rlzoo.config.schema import check_settings
+from rlzoo.config.texts import text
 from rlzoo.errors import UserError
 from rlzoo.utils.cluster import launcher_settings, launchers_rank
 from rlzoo.utils.targets import is_node
@@ -21,15 +22,16 @@ class DefaultTrainers(NamedTuple):
 
     without_gpu: str = "cpu"
     with_gpu: str = "gpu"
-    # These set the numbers of devices and nodes of either trainer.
-    device_overrides: Sequence[str] = ()
+    # These apply the recipe's trainer settings to either trainer.
+    overrides: Sequence[str] = ()
 
 
 def default_trainers(overrides: Sequence[str], settings: Mapping[str, Any]) -> DefaultTrainers:
     """Returns the trainer configs to use with and without a GPU.
 
     A trainer that a recipe selects is used, but a GPU trainer falls back to `cpu` without a GPU.
-    The recipe's number of devices applies, unless torchrun or srun started the program.
+    The recipe's trainer settings apply in both cases, except that torchrun or srun determines the
+    numbers of devices and nodes.
     """
     choices, _ = split_settings(settings)
     chosen = chosen_groups(line.lstrip("+") for line in (*choices, *overrides))
@@ -37,13 +39,27 @@ def default_trainers(overrides: Sequence[str], settings: Mapping[str, Any]) -> D
         return DefaultTrainers()
     recipe = [*search_path(), chosen["experiment"]]
     with configured_by([*recipe, "run_dir=unused"], {}) as cfg:
-        numbers = launcher_settings() or {"trainer.devices": cfg.trainer.devices}
-        devices = [f"{key}={count}" for key, count in numbers.items()]
-        selected = selected_options(recipe).get("trainer")
-        if selected is None:
-            return DefaultTrainers(device_overrides=devices)
-        without_gpu = selected if cfg.trainer.accelerator == "cpu" else "cpu"
-        return DefaultTrainers(without_gpu, selected, devices)
+        layers = layers_of(recipe)
+        selected = layers.choices.get("trainer")
+        falls_back = selected is not None and cfg.trainer.accelerator != "cpu"
+        standard = layers_of(["trainer=gpu" if falls_back else "trainer=cpu"]).below
+    values = changed_trainer_settings(layers.below | layers.recipe, standard) | launcher_settings()
+    return DefaultTrainers(
+        without_gpu=selected if selected and not falls_back else "cpu",
+        with_gpu=selected or "gpu",
+        overrides=[f"++{key}={text(value)}" for key, value in values.items()],
+    )
+
+
+def changed_trainer_settings(
+    values: Mapping[str, Any], standard: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Returns the trainer settings among `values` that differ from `standard`, by dotted key."""
+    return {
+        key: value
+        for key, value in values.items()
+        if key.startswith("trainer.") and (key, value) not in standard.items()
+    }
 
 
 def flatten_trainer(settings: Mapping[str, Any]) -> dict[str, Any]:

@@ -157,7 +157,7 @@ def train(
             with search_path_of(overrides):
                 chosen |= component_choices(algo, sampler, model, data, reward)
                 trainers = default_trainers(overrides, settings)
-            overrides = (*trainers.device_overrides, *overrides)
+            overrides = (*trainers.overrides, *overrides)
             chosen |= {"trainer": trainers.without_gpu}
             chosen |= callback_choices(callbacks, overrides, settings)
             overrides, arguments = split_object_arguments(overrides, chosen)

@@ -68,13 +68,10 @@ def recipe_warnings(overrides: Sequence[str], user_keys: Collection[str]) -> lis
     ]
 
 
-def selected_options(overrides: list[str]) -> dict[str, Any]:
-    """Returns the option of each group that a file or an override chooses in place of the default.
-
-    Hydra must be initialized.
-    """
+def layers_of(overrides: list[str]) -> Layers:
+    """Reads the files of a run with these choices. Hydra must be initialized."""
     loader = cast(ConfigLoaderImpl, GlobalHydra.instance().config_loader())
-    return read_layers(loader, overrides).choices
+    return read_layers(loader, overrides)
 
 
 def find_conflicts(

@@ -149,29 +149,48 @@ def test_recipe_trains_on_the_requested_accelerator(
     assert cfg.trainer.deterministic == (accelerator == "cpu")
 
 
+def write_recipe(folder, trainer, settings=""):
+    """Writes the recipe `user` and the trainer that it selects, and returns the search path."""
+    recipe = f"# @package _global_\ndefaults: [override /trainer: user]\n{settings}"
+    for group, text in {"trainer": trainer, "experiment": recipe}.items():
+        (folder / group).mkdir()
+        (folder / group / "user.yaml").write_text(text)
+    return f"hydra.searchpath=[file://{folder}]"
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "base, has_gpu, expected",
+    "base, has_gpu, keywords, accelerator",
     [
-        ("gpu", True, ("gpu", 0.25)),
-        ("gpu", False, ("cpu", 1.0)),
-        ("cpu", True, ("cpu", 0.25)),
-        ("cpu", False, ("cpu", 0.25)),
+        ("gpu", True, {}, "gpu"),
+        ("gpu", True, {"accelerator": "cpu"}, "cpu"),
+        ("gpu", False, {}, "cpu"),
+        ("cpu", True, {}, "cpu"),
+        ("cpu", False, {}, "cpu"),
     ],
 )
-def test_recipe_trainer_is_kept_unless_its_gpu_is_missing(
-    settings_of, monkeypatch, tmp_path, base, has_gpu, expected
+def test_recipe_settings_apply_on_either_accelerator(
+    settings_of, monkeypatch, tmp_path, caplog, base, has_gpu, keywords, accelerator
 ):
-    files = {
-        "trainer": f"defaults: [{base}, _self_]\ngradient_clip_val: 0.25",
-        "experiment": "# @package _global_\ndefaults: [override /trainer: user]",
-    }
-    for group, text in files.items():
-        (tmp_path / group).mkdir()
-        (tmp_path / group / "user.yaml").write_text(text)
+    trainer = f"defaults: [{base}, _self_]\ngradient_clip_val: 0.25"
+    search_path = write_recipe(tmp_path, trainer, "trainer: {max_epochs: 3}")
     monkeypatch.setattr(torch.cuda, "is_available", lambda: has_gpu)
-    cfg = settings_of(rlzoo.train, f"hydra.searchpath=[file://{tmp_path}]", experiment="user")
-    assert (cfg.trainer.accelerator, cfg.trainer.gradient_clip_val) == expected
+    cfg = settings_of(rlzoo.train, search_path, experiment="user", **keywords)
+    assert cfg.trainer.accelerator == accelerator
+    assert cfg.trainer.deterministic == (accelerator == "cpu")
+    assert (cfg.trainer.gradient_clip_val, cfg.trainer.max_epochs) == (0.25, 3)
+    assert "takes precedence" not in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "overrides, keywords",
+    [(["devices=1", "trainer.benchmark=false"], {}), ([], {"devices": 1, "benchmark": False})],
+)
+def test_arguments_override_the_trainer_of_a_recipe(settings_of, tmp_path, overrides, keywords):
+    search_path = write_recipe(tmp_path, "defaults: [gpu, _self_]\ndevices: ???\nbenchmark: true")
+    cfg = settings_of(rlzoo.train, search_path, *overrides, experiment="user", **keywords)
+    assert (cfg.trainer.devices, cfg.trainer.benchmark) == (1, False)
 
 
 USER_TRAINERS = {"auto": "devices: auto", "required": "devices: ???", "nodes": "num_nodes: 5"}
