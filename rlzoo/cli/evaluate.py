@@ -263,6 +263,9 @@ def check_evaluation(cfg: DictConfig) -> None:
         # Called only to report a wrong model path early, before PyTorch is imported.
         model_directory(path, "model")
     problems: dict[str, str] = {}
+    # This is checked apart from the other types, so that the error doesn't show a secret.
+    if not isinstance(cfg.get(STORED), DictConfig | None):
+        problems[STORED] = f"must be a mapping. Set each value as {STORED}.KEY=VALUE."
 
     def types() -> Iterator[tuple[str, Any]]:
         yield from EVALUATE.items()

@@ -64,7 +64,7 @@ def test_invalid_setting_of_curate_is_refused(key):
         curate.configuration([*CURATE, f"{key}=-1"])
 
 
-@pytest.mark.sweep("k")
+@pytest.mark.sweep("k", "stored")
 @pytest.mark.parametrize("key", keys_in("evaluate.yaml"))
 def test_invalid_setting_of_evaluate_is_refused(key):
     with pytest.raises(UserError, match=key):
