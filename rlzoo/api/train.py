@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import logging
 import os
-import re
 import signal
 import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Unpack, overload
 
-from hydra.core.override_parser.overrides_parser import OverridesParser
-from hydra.errors import HydraException
 from omegaconf import DictConfig, OmegaConf
 
 from rlzoo.api.devices import (
@@ -25,41 +22,23 @@ from rlzoo.api.devices import (
     require_launcher,
 )
 from rlzoo.api.given_callbacks import callback_choices, callback_list, check_checkpoint_callback
-from rlzoo.config.algorithm_nodes import nearest_class
-from rlzoo.config.choices import (
-    algorithm_choice,
-    choose_reward,
-    data_choice,
-    model_choice,
-    reward_choice,
-    sampler_choice,
-    tool_choice,
-)
-from rlzoo.config.class_source import source_arguments
-from rlzoo.config.composition import (
-    UnknownKeys,
-    search_path_of,
-    setting_groups,
-    syntax_message,
-)
-from rlzoo.config.environment_class import is_agent_node
+from rlzoo.api.given_components import check_questions, component_choices, split_object_arguments
+from rlzoo.api.given_inputs import add_inputs
+from rlzoo.config.choices import choose_reward, tool_choice
+from rlzoo.config.composition import UnknownKeys, search_path_of
 from rlzoo.config.group_choices import override_key
 from rlzoo.config.other_libraries import explain
-from rlzoo.config.python_overrides import configured_by, split_settings
+from rlzoo.config.python_overrides import configured_by
 from rlzoo.config.repeated import TRUST, repeated_by_training
 from rlzoo.config.schema import check_run_paths
-from rlzoo.config.signatures import signature_of
-from rlzoo.config.sources import add_data
 from rlzoo.config.split_rows import take_split_rows
 from rlzoo.errors import UserError, refuse_remote_run_dir
 from rlzoo.launch.inputs import check_folder, check_start, resumed_run
 from rlzoo.launch.run_dir import unchanged_if_refused
-from rlzoo.logs.run_folder import INPUTS, Content, folder_content
 from rlzoo.models.freeing import free_large_algorithms
 from rlzoo.records import local
-from rlzoo.utils.cluster import is_first, srun_ranks, under_torchrun
+from rlzoo.utils.cluster import is_first
 from rlzoo.utils.launch_checks import check_processes
-from rlzoo.utils.own_files import reserve
 from rlzoo.utils.plain_values import leaves
 
 if TYPE_CHECKING:
@@ -194,50 +173,6 @@ def train(
         free_large_algorithms()
 
 
-def split_object_arguments(
-    overrides: Sequence[str], chosen: Mapping[str, Any]
-) -> tuple[tuple[str, ...], dict[str, Any]]:
-    """Turns the overrides for a component that was passed as an object into keywords.
-
-    Its node is set after Hydra has applied the overrides, and would replace their values.
-
-    Returns:
-        The remaining overrides, and the keywords.
-    """
-    _, values = split_settings(chosen)
-    nodes = tuple(f"{key}." for key in values if key.startswith(("reward", "sampler")))
-    remaining = []
-    keywords = {}
-    for text in overrides:
-        key = override_key(text)
-        is_choice = "." not in key
-        # The math verifier's settings are dropped with the verifier that the object replaces.
-        is_for_verifier = re.match(r"reward\.parts\.accuracy\b(?!\.weight$)", key)
-        is_for_node = not is_choice and not is_for_verifier and f"{key}.".startswith(nodes)
-        if not is_for_node and not is_class_argument(key, values):
-            remaining.append(text)
-            continue
-        try:
-            keywords[key] = OverridesParser.create().parse_override(text).value()
-        except HydraException as error:
-            raise UserError(syntax_message(text)) from error
-    return tuple(remaining), keywords
-
-
-def is_class_argument(key: str, values: Mapping[str, Any]) -> bool:
-    """Returns whether a short or full key is an argument of a given algorithm or sampler class."""
-    if key in setting_groups():
-        return False
-    if "sampler" in values and key in signature_of(values["sampler"]).arguments:
-        return True
-    if "algo._target_" not in values:
-        return False
-    path = values["algo._target_"]
-    inherited = source_arguments(nearest_class(path))
-    name = key.removeprefix("algo.")
-    return name in signature_of({"_target_": path}).arguments and name not in inherited
-
-
 def wait_for_results() -> None:
     """Waits until rank 0 has written all results."""
     from torch import distributed
@@ -283,190 +218,6 @@ def trained_run(cfg: DictConfig, objects: local.Entries) -> TrainedRun:
     run._local_objects = {path: x for path, x in objects.items() if path not in for_training}
     local.remember_run(run.path, run._local_objects)
     return run
-
-
-def component_choices(
-    algo: Any, sampler: Any, model: Any, data: Any, reward: Any
-) -> dict[str, Any]:
-    """Converts `train`'s component arguments, such as `algo`, to config settings.
-
-    Arguments that are None are skipped.
-    """
-    arguments = {
-        algorithm_choice: algo,
-        sampler_choice: sampler,
-        model_choice: model,
-        data_choice: data,
-        reward_choice: reward,
-    }
-    chosen: dict[str, Any] = {}
-    for choice, value in arguments.items():
-        if value is not None:
-            chosen |= choice(value)
-    return chosen
-
-
-def check_questions(cfg: DictConfig) -> None:
-    """Raises a UserError if a custom environment class is used without `data=`.
-
-    The environment would otherwise run on the default arithmetic data.
-    """
-    target = OmegaConf.select(cfg, "environment.target")
-    if is_agent_node(cfg.get("environment")):
-        return
-    if target and isinstance(target, str) and cfg.data._target_.endswith("ArithmeticPrompts"):
-        raise UserError(
-            f"environment={target.rpartition('.')[2]} needs data= with the opening prompt of each"
-            " episode and any columns that its reset() accepts. If all episodes start the same way,"
-            ' pass data=[{"prompt": "Play the game."}] * 256.'
-        )
-
-
-def add_inputs(
-    cfg: DictConfig, model: Any, tokenizer: Any, data: Any, split_rows: Mapping[str, Any]
-) -> None:
-    """Saves an in-memory model, tokenizer and data in the run directory.
-
-    Their paths are written to `cfg`.
-
-    Args:
-        split_rows: the validation and test rows, by the name of their setting.
-    """
-    folder = Path(str(cfg.run_dir)) / INPUTS
-    if not isinstance(model, str | os.PathLike | None):
-        add_model(cfg, model, tokenizer, folder)
-    elif isinstance(tokenizer, str | os.PathLike):
-        cfg.tokenizer = os.fspath(tokenizer)
-    elif tokenizer is not None:
-        if not hasattr(tokenizer, "save_pretrained"):
-            raise UserError(
-                f"tokenizer={tokenizer!r:.80} is not a tokenizer. Pass a loaded tokenizer or its"
-                " directory."
-            )
-        cfg.tokenizer = str(save_tokenizer(tokenizer, folder))
-    add_data(cfg, data, split_rows, folder)
-
-
-def save_tokenizer(tokenizer: PreTrainedTokenizerBase, folder: Path) -> Path:
-    """Saves a loaded tokenizer in `folder`, and returns its directory.
-
-    A resumed run keeps the tokenizer that it began with, and refuses another one.
-    """
-    path = folder / "tokenizer"
-    if not path.exists() or folder_content(folder.parent) is not Content.RESUMABLE_RUN:
-        tokenizer.save_pretrained(reserve(folder.parent, f"{folder.name}/{path.name}"))
-        return path
-    if differs_from_saved(tokenizer, path):
-        raise UserError(
-            f"tokenizer= has a different vocabulary or chat template from {path}, which the run in"
-            " this run_dir started with. Pass that directory, or choose a new run_dir."
-        )
-    return path
-
-
-def differs_from_saved(tokenizer: PreTrainedTokenizerBase, path: Path) -> bool:
-    pair = type(tokenizer).from_pretrained(path), tokenizer
-    # A processor, which TRL takes in place of a tokenizer, contains one.
-    tokenizers = (getattr(x, "tokenizer", x) for x in pair)
-    before, now = ((x.get_vocab(), x.chat_template, x.eos_token) for x in tokenizers)
-    return before != now
-
-
-def add_model(cfg: DictConfig, given: PreTrainedModel, tokenizer: Any, folder: Path) -> None:
-    """Saves a loaded model, and sets the path, quantization and LoRA settings in `cfg.model`."""
-    from rlzoo.models.loaded import check_all_quantized, check_merge, check_trainable
-    from rlzoo.models.lora.from_peft import has_adapters, settings_without_towers, unwrap
-    from rlzoo.models.lora.notices import check_adapter_was_loaded, warn_of_missing_tokenizer
-    from rlzoo.models.quantization import quantization_of
-
-    model = cast("PreTrainedModel", unwrap(given))
-    # Saving merges the LoRA adapters into the weights. So the run gets new adapters with the same
-    # settings, unless `model.lora` is already set.
-    if has_adapters(model):
-        check_merge(model)
-        check_adapter_was_loaded(model)
-        if tokenizer is None:
-            warn_of_missing_tokenizer(model, "rlzoo.train")
-        if cfg.model.get("lora") is None:
-            cfg.model.lora = settings_without_towers(model)
-    # The saved copy is dequantized, so the run must be told to quantize it again.
-    if quantization := quantization_of(model):
-        check_all_quantized(model)
-        cfg.model.quantization = cfg.model.get("quantization") or quantization
-    elif cfg.model.get("lora") is None:
-        check_trainable(model)
-    trust = bool(cfg.model.get("trust_remote_code"))
-    cfg.model.path = str(save_model(model, tokenizer, folder, trust, cfg.model.get("dtype")))
-
-
-def save_model(
-    model: PreTrainedModel,
-    tokenizer: Any,
-    folder: Path,
-    trust_remote_code: bool = False,
-    dtype: str | None = None,
-) -> Path:
-    """Saves a loaded model in `folder`, and returns the model's directory.
-
-    Its tokenizer is saved too, and its prompt template if known. So are the names of its frozen
-    weights, unless the model is quantized or has adapters.
-
-    Args:
-        dtype: the setting `model.dtype`.
-    """
-    import torch
-
-    from rlzoo.models.loaded import tokenizer_source, write_copy, write_merged
-    from rlzoo.models.lora.from_peft import has_adapters
-    from rlzoo.models.quantization import prepare_quantized, quantization_of
-    from rlzoo.models.saving import save_policy, write_frozen, write_template
-    from rlzoo.models.staging import staged
-    from rlzoo.models.tokenizer import adopt_processor_template, read_tokenizer
-    from rlzoo.models.trained_template import trained_template
-    from rlzoo.models.weight_digests import differs_from_files
-
-    if under_torchrun() or srun_ranks():
-        raise UserError(
-            "model= is a loaded model, which isn't supported with multiple processes. Save it once"
-            " with model.save_pretrained(FOLDER) and tokenizer.save_pretrained(FOLDER), and pass"
-            " FOLDER."
-        )
-    if isinstance(tokenizer, str | os.PathLike | None):
-        name = os.path.expanduser(tokenizer or tokenizer_source(model))
-        if not name:
-            raise UserError(
-                "model= was built from a config, so it has no tokenizer. Pass tokenizer=."
-            )
-        tokenizer = read_tokenizer(name, trust_remote_code)
-        adopt_processor_template(tokenizer, name, model.config)
-    path = folder / "model"
-    if path.exists() and folder_content(folder.parent) is Content.RESUMABLE_RUN:
-        if differs_from_files(model.state_dict(), path):
-            log.warning(
-                f"model= has different weights from {path}, which the run in this run_dir started"
-                " with and will keep using. To train the model you passed, choose a new run_dir."
-            )
-        if differs_from_saved(tokenizer, path):
-            log.warning(
-                f"The tokenizer has a different vocabulary or chat template from {path}, which the"
-                " run in this run_dir will keep using. To use the tokenizer you passed, choose a"
-                " new run_dir."
-            )
-        # The run already has checkpoints, so keep its previously saved model. The current `train`
-        # call will either resume that run or be refused.
-        return path
-    reserve(folder.parent, f"{folder.name}/{path.name}")
-    with staged(path, [path]) as (new,):
-        if has_adapters(model):
-            write_merged(model, tokenizer, new, getattr(torch, str(dtype), torch.float32))
-        elif quantization_of(model):
-            prepare_quantized(model)
-            save_policy(model, tokenizer, new)
-        else:
-            write_copy(model, tokenizer, new)
-            write_frozen(new, model)
-        write_template(new, trained_template(model.name_or_path))
-    return path
 
 
 def fit(cfg: DictConfig) -> None:

@@ -6,7 +6,7 @@ from omegaconf import OmegaConf
 from peft import AutoPeftModelForCausalLM, IA3Config, LoraConfig, get_peft_model
 from transformers import AutoModelForCausalLM
 
-from rlzoo.api.train import add_inputs
+from rlzoo.api.given_inputs import add_inputs
 from rlzoo.errors import UserError
 from rlzoo.models.policy import load_policy
 from tests.helpers import number_run

@@ -17,7 +17,7 @@ from omegaconf import OmegaConf
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM
 
-from rlzoo.api.train import save_model
+from rlzoo.api.given_inputs import save_model
 from rlzoo.callbacks.score_changes import ScoreBasis, score_changes
 from rlzoo.config.choices import sampler_choice
 from rlzoo.errors import UserError

@@ -8,8 +8,8 @@ from types import FunctionType
 import pytest
 import torch
 
-from rlzoo.api.train import reward_choice
 from rlzoo.config.assembly.rewards import as_reward
+from rlzoo.config.choices import reward_choice
 from rlzoo.config.composition import compose_config
 from rlzoo.config.config_file import expand_config_file
 from rlzoo.rewards.calling import ScoreTable

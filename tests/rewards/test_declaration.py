@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 import rlzoo.rewards
-from rlzoo.api.train import reward_choice
 from rlzoo.config.assembly.rewards import as_reward
+from rlzoo.config.choices import reward_choice
 from rlzoo.rewards.calling import ScoreTable
 from rlzoo.rewards.checks import try_reward
 from rlzoo.types import Prompt

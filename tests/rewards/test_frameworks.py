@@ -12,8 +12,8 @@ import pytest
 import torch
 from omegaconf import OmegaConf
 
-from rlzoo.api.train import reward_choice
 from rlzoo.config.assembly.rewards import as_reward
+from rlzoo.config.choices import reward_choice
 from rlzoo.config.composition import compose_config
 from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import load_tokenizer
