@@ -226,8 +226,22 @@ def trained_parameters(shape: Shape, setting: Setting) -> int:
     return shape.parameters - setting.frozen_parameters
 
 
+def master_bytes(sharding: Sharding, half: bool, offload: bool) -> int:
+    """Returns the bytes per parameter of DeepSpeed's float32 copy of the weights.
+
+    ZeRO-3 updates float32 weights in place, unless it offloads the optimizer.
+    """
+    updates_in_place = sharding == "zero3" and not half and not offload
+    return 4 if sharding.startswith("zero") and not updates_in_place else 0
+
+
 def states(
-    sharding: Sharding, parameters: int, ranks: int, half: bool, moments: int = 8
+    sharding: Sharding,
+    parameters: int,
+    ranks: int,
+    half: bool,
+    moments: int = 8,
+    offload: bool = False,
 ) -> dict[str, float]:
     """Returns a rank's bytes of weights, gradients and optimizer states, by name.
 
@@ -242,7 +256,7 @@ def states(
         local["weights"] = parameters
     element = 2 if half and sharding.startswith("zero") else 4
     gradient = element if sharding == "zero1" else 4
-    optimizer = moments + (4 if sharding.startswith("zero") else 0)
+    optimizer = moments + master_bytes(sharding, half, offload)
     sizes = {"weights": element, "gradients": gradient, "optimizer": optimizer}
     return {part: local[part] * sizes[part] for part in PARTS}
 
@@ -338,10 +352,11 @@ def training(shape: Shape, setting: Setting, layers: Activations, tokens: int) -
         parts["logits"] += restricted_head(shape, setting, tokens)
     if setting.distributions:
         parts["logits"] += divergence(shape, setting, tokens)
-    per_parameter = setting.moments + (4 if setting.sharding.startswith("zero") else 0)
+    half = setting.compute_dtype != "float32"
+    per_parameter = setting.moments + master_bytes(setting.sharding, half, setting.offload)
     if not setting.fused and per_parameter:
         parts["step"] = 4 * parts["optimizer"] / per_parameter
-    if setting.sharding == "zero1" and setting.compute_dtype != "float32":
+    if setting.sharding == "zero1" and half:
         parts["gradients"] = setting.models * 2 * trained_parameters(shape, setting)
     return parts
 
@@ -361,15 +376,15 @@ def casts(shape: Shape, setting: Setting) -> float:
     return 2 * shape.linear / (shape.layers if setting.recompute else 1)
 
 
-def module_states(shape: Shape, setting: Setting) -> dict[str, float]:
-    """Returns the bytes of the trained module's weights, gradients and optimizer states.
+def all_states(shape: Shape, setting: Setting) -> dict[str, float]:
+    """Returns a rank's bytes of the trained module's weights, gradients and optimizer states.
 
-    The weights include the frozen ones.
+    They include the frozen weights, and the states that ZeRO offloads.
     """
     half = setting.compute_dtype != "float32"
     sharding = setting.sharding
-    trained = trained_parameters(shape, setting)
-    parts = states(sharding, setting.models * trained, setting.ranks, half, setting.moments)
+    trained = setting.models * trained_parameters(shape, setting)
+    parts = states(sharding, trained, setting.ranks, half, setting.moments, setting.offload)
     has_adapters = setting.adapters is not None
     if not has_adapters and setting.bytes_per_weight == 2 and not sharding.startswith("zero"):
         # With bfloat16 weights, the gradients and optimizer states are bfloat16 too.
@@ -380,11 +395,17 @@ def module_states(shape: Shape, setting: Setting) -> dict[str, float]:
         packed = shape.linear if setting.quantized else 0
         weights = element * (untrained - packed) + (PACKED_BYTES + SCALE_BYTES) * packed
         parts["weights"] += setting.models * weights / ranks
+    return parts
+
+
+def module_states(shape: Shape, setting: Setting) -> dict[str, float]:
+    """Returns the part of `all_states` that stays on the rank's device."""
+    parts = all_states(shape, setting)
     if setting.offload:
         parts["optimizer"] = 0
-        parts["weights"] *= sharding != "zero3"
+        parts["weights"] *= setting.sharding != "zero3"
         # Stages 2 and 3 accumulate their shards of the gradients beside the optimizer's states.
-        if sharding != "zero1":
+        if setting.sharding != "zero1":
             parts["gradients"] = 0
     return parts
 
@@ -463,7 +484,7 @@ def saved_weights(shape: Shape, setting: Setting, copies_ties: bool) -> float:
     if setting.critic and not shape.tied:
         heads -= 1  # The critic has no output head.
     num_shards = setting.ranks if setting.sharding in ("fsdp", "zero3") else 1
-    weights = num_shards * module_states(shape, setting._replace(offload=False))["weights"]
+    weights = num_shards * all_states(shape, setting)["weights"]
     return weights + heads * shape.head * setting.bytes_per_weight
 
 

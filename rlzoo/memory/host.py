@@ -87,9 +87,9 @@ def zero_offload_bytes(inputs: MemoryInputs) -> float:
     setting = inputs.setting
     if not setting.offload or setting.device != "cuda":
         return 0
-    without = formulas.module_states(inputs.shape, setting._replace(offload=False))
+    total = formulas.all_states(inputs.shape, setting)
     remaining = formulas.module_states(inputs.shape, setting)
-    return (sum(without.values()) - sum(remaining.values())) * (setting.ranks // setting.nodes)
+    return (sum(total.values()) - sum(remaining.values())) * (setting.ranks // setting.nodes)
 
 
 def checkpoint_bytes(inputs: MemoryInputs) -> float:

@@ -374,8 +374,9 @@ def test_step(capsys):
 @pytest.mark.heavy
 def test_memory(capsys):
     sizes = ("--width", "64", "--layers", "1")
-    found = figures("memory", capsys, *sizes, "--strategies", "ddp", "zero2")
+    found = figures("memory", capsys, *sizes, "--strategies", "ddp", "zero2", "zero3")
     exact = ("ddp_weights", "ddp_gradients", "ddp_optimizer", "zero2_weights", "zero2_optimizer")
+    exact += ("zero3_optimizer",)
     assert [found[name] for name in exact] == pytest.approx([1] * len(exact), abs=0.01)
     assert 1 <= found["zero2_gradients"] < 1.1  # DeepSpeed's overhead shows in so small a model
 

@@ -712,6 +712,15 @@ def test_sharded_states_are_a_rank_s_part():
     assert all(part[name] * 8 == whole[name] for name in formulas.PARTS)
 
 
+def test_only_zero3_in_float32_updates_weights_in_place():
+    def optimizer_bytes(sharding, half, offload=False):
+        return formulas.states(sharding, 1, 1, half, offload=offload)["optimizer"]
+
+    assert optimizer_bytes("zero3", half=False) == optimizer_bytes("fsdp", half=False) == 8
+    assert optimizer_bytes("zero3", half=True) == optimizer_bytes("zero2", half=False) == 12
+    assert optimizer_bytes("zero3", half=False, offload=True) == 12
+
+
 def test_amsgrad_has_a_third_moment(large):
     forecast = foreseen(large["1.5B"], "trainer=gpu", "+algo.optimizer.amsgrad=true")
     assert forecast.training["optimizer"] == 12 * forecast.inputs.shape.parameters

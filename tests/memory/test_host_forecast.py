@@ -90,10 +90,13 @@ def test_other_saves_add_to_the_offload_buffers(change, checkpoint, best_weights
     assert f"for the offloaded trainer, plus {copy / 1e9:.1f} GB for saving" in caplog.text
 
 
-def test_states_that_zero_offloads_are_counted(forecast):
-    changed = changed_forecast(forecast, offloaded=0, sharding="zero3", offload=True)
-    # Each parameter has a weight in bfloat16, and a copy, a gradient and two moments in float32.
-    assert host_memory(changed).persistent == pytest.approx(18 * forecast.inputs.shape.parameters)
+@pytest.mark.parametrize("dtype, weight_bytes", [("half", 2), ("float32", 4)])
+def test_states_that_zero_offloads_are_counted(forecast, dtype, weight_bytes):
+    changes = {"sharding": "zero3", "offload": True, "compute_dtype": dtype}
+    changed = changed_forecast(forecast, offloaded=0, **changes)
+    # Each parameter has its weight, and a copy, a gradient and two moments in float32.
+    expected = (weight_bytes + 16) * forecast.inputs.shape.parameters
+    assert host_memory(changed).persistent == pytest.approx(expected)
 
 
 def test_resume_is_counted_if_it_needs_the_most(forecast):

@@ -47,7 +47,7 @@ STRATEGIES = {
     "zero3": ("strategy=deepspeed_zero3",),
 }
 FLOAT32 = "trainer.precision=32-true"
-# In float32, ZeRO-2 keeps its gradients in other tensors, and ZeRO-3 may not copy the weights.
+# In float32, ZeRO-2 keeps its gradients in other tensors, and ZeRO-3 does not copy the weights.
 VARIANTS = STRATEGIES | {
     "zero1": ("strategy=deepspeed_zero1",),
     "zero2_float32": (*STRATEGIES["zero2"], FLOAT32),

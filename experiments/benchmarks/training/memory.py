@@ -172,10 +172,11 @@ def measure(name: Sharding, folder: str, ranks: int, precision: Any) -> dict[str
 
 
 def master_bytes(optimizer: Any) -> int:
-    """Bytes of a ZeRO optimizer's float32 partitions."""
-    names = ("single_partition_of_fp32_groups", "fp32_partitioned_groups_flat")
-    flats = next(getattr(optimizer, name) for name in names if hasattr(optimizer, name))
-    return sum(flat.untyped_storage().nbytes() for flat in flats)
+    """Returns the bytes of a ZeRO optimizer's float32 copy of the weights, if it has one."""
+    updates = optimizer.group_updates
+    weights = {shard.untyped_storage() for shard in updates.model_shards}
+    copies = {shard.untyped_storage() for shard in updates.shards} - weights
+    return sum(storage.nbytes() for storage in copies)
 
 
 def make_model(folder: str, width: int, layers: int) -> int:
