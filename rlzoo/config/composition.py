@@ -45,6 +45,7 @@ from rlzoo.config.suite_files import expand_suite_files
 from rlzoo.errors import UserError, one_line
 from rlzoo.models import defaults
 from rlzoo.utils.conf_folder import conf_dir
+from rlzoo.utils.plain_values import leaves
 from rlzoo.utils.targets import IMPORT_PATH
 from rlzoo.utils.values import QUOTES
 
@@ -355,6 +356,9 @@ def complete_keys(overrides: Sequence[str], config_name: str) -> list[str]:
     choices = [str(override.input_line) for override in single if is_choice(override)]
     cfg = compose(config_name, choices, return_hydra_config=True)
     keys = [*all_keys(cfg)]
+    # Hydra checks the keys of list items itself, such as `algo.optimizer.betas.1`.
+    values = leaves(to_container(cfg, resolve=False))
+    lists = tuple(f"{key}." for key, value in values if isinstance(value, list))
     complete = []
     unknown = dict[str, str]()
     ambiguous = dict[str, str]()
@@ -370,7 +374,7 @@ def complete_keys(overrides: Sequence[str], config_name: str) -> list[str]:
             # Use `++` to add the key without Hydra's check. The key is checked later against its
             # component's signature.
             text = f"++{text}"
-        elif not (is_choice(override) or override.is_add()):
+        elif not (is_choice(override) or override.is_add() or name.startswith(lists)):
             try:
                 key = name if override.is_delete() or name in keys else full_name(cfg, name)
             except UserError as error:

@@ -129,6 +129,14 @@ def test_short_names_of_the_readme_mean_training(setting):
     assert (cfg.datamodule.responses_per_step, cfg.datamodule.max_response_tokens) == (48, 77)
 
 
+@pytest.mark.parametrize("other", ["kl_coef=0.5", "++trainer.devices=1"])
+def test_list_item_is_set_beside_short_or_added_keys(other):
+    cfg = compose_config([other, "algo.optimizer.betas.1=0.95"], "train")
+    assert cfg.algo.optimizer.betas[1] == 0.95
+    with pytest.raises(UserError, match=r"betas\.2"):
+        compose_config([other, "algo.optimizer.betas.2=0.95"], "train")
+
+
 def refusal(capsys, monkeypatch, *arguments):
     monkeypatch.setattr(sys, "argv", ["rlzoo", *arguments])
     monkeypatch.setenv("RLZOO_RUN_NAME", "unused")
