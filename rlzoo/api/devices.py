@@ -22,7 +22,7 @@ class DefaultTrainers(NamedTuple):
 
     without_gpu: str = "cpu"
     with_gpu: str = "gpu"
-    # These apply the recipe's trainer settings to either trainer.
+    # Overrides that apply the recipe's trainer settings to either trainer.
     overrides: Sequence[str] = ()
 
 
@@ -30,8 +30,8 @@ def default_trainers(overrides: Sequence[str], settings: Mapping[str, Any]) -> D
     """Returns the trainer configs to use with and without a GPU.
 
     A trainer that a recipe selects is used, but a GPU trainer falls back to `cpu` without a GPU.
-    The recipe's trainer settings apply in both cases, except that torchrun or srun determines the
-    numbers of devices and nodes.
+    The settings that the recipe changes from rlzoo's `gpu` or `cpu` trainer apply in both cases,
+    except that torchrun or srun determines the numbers of devices and nodes.
     """
     choices, _ = split_settings(settings)
     chosen = chosen_groups(line.lstrip("+") for line in (*choices, *overrides))
@@ -44,6 +44,8 @@ def default_trainers(overrides: Sequence[str], settings: Mapping[str, Any]) -> D
         falls_back = selected is not None and cfg.trainer.accelerator != "cpu"
         standard = layers_of(["trainer=gpu" if falls_back else "trainer=cpu"]).below
     values = changed_trainer_settings(layers.below | layers.recipe, standard) | launcher_settings()
+    if falls_back:
+        values.pop("trainer.accelerator", None)
     return DefaultTrainers(
         without_gpu=selected if selected and not falls_back else "cpu",
         with_gpu=selected or "gpu",

@@ -263,7 +263,7 @@ def check_evaluation(cfg: DictConfig) -> None:
         # Called only to report a wrong model path early, before PyTorch is imported.
         model_directory(path, "model")
     problems: dict[str, str] = {}
-    # This is checked apart from the other types, so that the error doesn't show a secret.
+    # Checked separately, because the usual type error would print the value, which may be a secret.
     if not isinstance(cfg.get(STORED), DictConfig | None):
         problems[STORED] = f"must be a mapping. Set each value as {STORED}.KEY=VALUE."
 

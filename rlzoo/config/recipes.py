@@ -69,7 +69,7 @@ def recipe_warnings(overrides: Sequence[str], user_keys: Collection[str]) -> lis
 
 
 def layers_of(overrides: list[str]) -> Layers:
-    """Reads the files of a run with these choices. Hydra must be initialized."""
+    """Returns the config values that these overrides select. Hydra must be initialized."""
     loader = cast(ConfigLoaderImpl, GlobalHydra.instance().config_loader())
     return read_layers(loader, overrides)
 

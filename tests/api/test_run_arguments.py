@@ -160,19 +160,20 @@ def write_recipe(folder, trainer, settings=""):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "base, has_gpu, keywords, accelerator",
+    "device, has_gpu, keywords, accelerator",
     [
-        ("gpu", True, {}, "gpu"),
-        ("gpu", True, {"accelerator": "cpu"}, "cpu"),
-        ("gpu", False, {}, "cpu"),
+        ("cuda", True, {}, "cuda"),
+        ("cuda", True, {"accelerator": "cpu"}, "cpu"),
+        ("cuda", False, {}, "cpu"),
         ("cpu", True, {}, "cpu"),
         ("cpu", False, {}, "cpu"),
     ],
 )
 def test_recipe_settings_apply_on_either_accelerator(
-    settings_of, monkeypatch, tmp_path, caplog, base, has_gpu, keywords, accelerator
+    settings_of, monkeypatch, tmp_path, caplog, device, has_gpu, keywords, accelerator
 ):
-    trainer = f"defaults: [{base}, _self_]\ngradient_clip_val: 0.25"
+    base = "cpu" if device == "cpu" else "gpu"
+    trainer = f"defaults: [{base}, _self_]\naccelerator: {device}\ngradient_clip_val: 0.25"
     search_path = write_recipe(tmp_path, trainer, "trainer: {max_epochs: 3}")
     monkeypatch.setattr(torch.cuda, "is_available", lambda: has_gpu)
     cfg = settings_of(rlzoo.train, search_path, experiment="user", **keywords)
