@@ -30,8 +30,8 @@ def default_trainers(overrides: Sequence[str], settings: Mapping[str, Any]) -> D
     """Returns the trainer configs to use with and without a GPU.
 
     A trainer that a recipe selects is used, but a GPU trainer falls back to `cpu` without a GPU.
-    The settings that the recipe changes from rlzoo's `gpu` or `cpu` trainer apply in both cases,
-    except that torchrun or srun determines the numbers of devices and nodes.
+    Recipe settings that differ from rlzoo's `gpu` or `cpu` trainer apply in both cases, except that
+    torchrun or srun determines the numbers of devices and nodes.
     """
     choices, _ = split_settings(settings)
     chosen = chosen_groups(line.lstrip("+") for line in (*choices, *overrides))

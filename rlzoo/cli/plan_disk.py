@@ -90,7 +90,7 @@ def checkpoint_size(inputs: MemoryInputs, weights: float) -> float:
     shape = inputs.shape
     setting = inputs.setting
     # ZeRO's states include a float32 copy of the trained weights.
-    optimizer = formulas.saved_optimizer(shape, setting._replace(ranks=1, offload=False))
+    optimizer = formulas.saved_optimizer(shape, setting._replace(ranks=1))
     if setting.sharding == "fsdp":
         return formulas.saved_weights(shape, setting, copies_ties=True) + optimizer
     frozen = formulas.zero_frozen_weights(shape, setting)

@@ -356,7 +356,7 @@ def complete_keys(overrides: Sequence[str], config_name: str) -> list[str]:
     choices = [str(override.input_line) for override in single if is_choice(override)]
     cfg = compose(config_name, choices, return_hydra_config=True)
     keys = [*all_keys(cfg)]
-    # Hydra checks the keys of list items itself, such as `algo.optimizer.betas.1`.
+    # Leave list-item keys, such as `algo.optimizer.betas.1`, for Hydra to check.
     values = leaves(to_container(cfg, resolve=False))
     lists = tuple(f"{key}." for key, value in values if isinstance(value, list))
     complete = []

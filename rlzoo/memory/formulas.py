@@ -226,10 +226,11 @@ def trained_parameters(shape: Shape, setting: Setting) -> int:
     return shape.parameters - setting.frozen_parameters
 
 
-def master_bytes(sharding: Sharding, half: bool, offload: bool) -> int:
+def master_weight_size(sharding: Sharding, half: bool, offload: bool) -> int:
     """Returns the bytes per parameter of DeepSpeed's float32 copy of the weights.
 
-    ZeRO-3 updates float32 weights in place, unless it offloads the optimizer.
+    ZeRO-3 updates float32 weights in place, unless it offloads the optimizer. This holds for
+    DeepSpeed 0.20; version 0.19 copies them.
     """
     updates_in_place = sharding == "zero3" and not half and not offload
     return 4 if sharding.startswith("zero") and not updates_in_place else 0
@@ -256,7 +257,7 @@ def states(
         local["weights"] = parameters
     element = 2 if half and sharding.startswith("zero") else 4
     gradient = element if sharding == "zero1" else 4
-    optimizer = moments + master_bytes(sharding, half, offload)
+    optimizer = moments + master_weight_size(sharding, half, offload)
     sizes = {"weights": element, "gradients": gradient, "optimizer": optimizer}
     return {part: local[part] * sizes[part] for part in PARTS}
 
@@ -353,7 +354,7 @@ def training(shape: Shape, setting: Setting, layers: Activations, tokens: int) -
     if setting.distributions:
         parts["logits"] += divergence(shape, setting, tokens)
     half = setting.compute_dtype != "float32"
-    per_parameter = setting.moments + master_bytes(setting.sharding, half, setting.offload)
+    per_parameter = setting.moments + master_weight_size(setting.sharding, half, setting.offload)
     if not setting.fused and per_parameter:
         parts["step"] = 4 * parts["optimizer"] / per_parameter
     if setting.sharding == "zero1" and half:
@@ -379,7 +380,7 @@ def casts(shape: Shape, setting: Setting) -> float:
 def all_states(shape: Shape, setting: Setting) -> dict[str, float]:
     """Returns a rank's bytes of the trained module's weights, gradients and optimizer states.
 
-    They include the frozen weights, and the states that ZeRO offloads.
+    Frozen weights and offloaded states are included.
     """
     half = setting.compute_dtype != "float32"
     sharding = setting.sharding
@@ -489,8 +490,9 @@ def saved_weights(shape: Shape, setting: Setting, copies_ties: bool) -> float:
 
 
 def saved_optimizer(shape: Shape, setting: Setting) -> float:
-    """Returns the bytes of the optimizer's states, summed over all ranks."""
-    size = setting.ranks * module_states(shape, setting)["optimizer"]
+    """Returns the bytes of the optimizer's states in a checkpoint, summed over all ranks."""
+    # ZeRO always saves the float32 weights with them, as if the optimizer were offloaded.
+    size = setting.ranks * all_states(shape, setting._replace(offload=True))["optimizer"]
     if setting.critic and not shape.tied and setting.adapters is None:
         # The critic has no output head.
         size -= shape.head * setting.moments * setting.bytes_per_weight / 4

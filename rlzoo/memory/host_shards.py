@@ -1,6 +1,6 @@
 """Moves a rank's shards of the optimizer's states from its GPU to host memory, and back.
 
-Under ZeRO, the float32 copy of the weights and the buffers for gradients move too. The weights
+Under ZeRO, any float32 copy of the weights and the buffers for gradients move too. The weights
 themselves stay: a weight sync gathers them on the GPUs while the engine is awake, and FSDP and ZeRO
 cannot gather from host memory, so a hook or a checkpoint could not read them either.
 

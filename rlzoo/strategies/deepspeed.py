@@ -452,7 +452,8 @@ class GroupUpdates:
     def model_shards(self) -> list[Tensor]:
         """The flattened weights that forward passes use.
 
-        Each optimizer step refreshes them from the float32 master weights, `shards`.
+        Each optimizer step refreshes them from the float32 master weights, `shards`. Under ZeRO-3
+        in float32, the two may be the same tensors.
         """
         name = "fp16_partitioned_groups_flat" if self.stage_3 else "bit16_groups_flat"
         # A partition is None if it is offloaded to disk.

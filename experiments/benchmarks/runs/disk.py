@@ -36,6 +36,7 @@ CASES = {
     "zero2": ("strategy=deepspeed_zero2", HALF),
     "zero2_lora": ("strategy=deepspeed_zero2", HALF, *LORA),
     "zero3": ("strategy=deepspeed_zero3", HALF),
+    "zero3_float32": ("strategy=deepspeed_zero3", "trainer.precision=32-true"),
     "zero3_lora": ("strategy=deepspeed_zero3", HALF, *LORA),
 }
 ONE_STEP = (
