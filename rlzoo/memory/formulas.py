@@ -404,7 +404,8 @@ def module_states(shape: Shape, setting: Setting) -> dict[str, float]:
     parts = all_states(shape, setting)
     if setting.offload:
         parts["optimizer"] = 0
-        parts["weights"] *= setting.sharding != "zero3"
+        if setting.sharding == "zero3":
+            parts["weights"] = 0
         # Stages 2 and 3 accumulate their shards of the gradients beside the optimizer's states.
         if setting.sharding != "zero1":
             parts["gradients"] = 0
